@@ -8,7 +8,6 @@ use std::fmt;
 pub const VOLUME_SOCKETS_FOLDER: &str = "volumes";
 
 /// The socket of one volume in a node's directory. It exists while the volume has a [`Grantee::Socket`].
-#[must_use]
 pub fn volume_socket(dir: &std::path::Path, volume: &str) -> std::path::PathBuf {
     dir.join(VOLUME_SOCKETS_FOLDER).join(format!("{volume}.sock"))
 }
@@ -86,7 +85,6 @@ pub enum Grantee {
 
 impl Grantee {
     /// Whether it connects over TCP.
-    #[must_use]
     pub fn is_remote(&self) -> bool {
         matches!(self, Self::Client { .. } | Self::Network { .. })
     }

@@ -29,7 +29,6 @@ impl AuditResult {
     pub const ALL: [Self; 5] = [Self::Unknown, Self::Ok, Self::Failed, Self::Denied, Self::Unauthenticated];
 
     /// Its name in JSON and in queries.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Unknown => "unknown",
@@ -137,7 +136,6 @@ pub struct EventPage {
 
 impl AuditEntry {
     /// Its parameters as a list for people. Those that are null are left out.
-    #[must_use]
     pub fn parameters_in_text(&self) -> String {
         let Ok(serde_json::Value::Object(fields)) = serde_json::from_str(&self.parameters) else {
             return self.parameters.clone();

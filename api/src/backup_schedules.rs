@@ -4,7 +4,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// Whether a volume has the state of a TPM. Proxmox VE names it like any disk of its guest, but gives only that one 4 MiB.
-#[must_use]
 pub fn is_tpm_state(name: &str, size: u64) -> bool {
     let words = Vec::from_iter(name.rsplit_once('.').unwrap_or_default().1.split('-'));
     size == 4 << 20 && matches!(words[..], ["vm" | "base", _, "disk", _])
@@ -252,7 +251,6 @@ pub struct BackupRun {
 
 /// Whether a snapshot has a name that backups give their own: `backup-schedule-ID-ATTEMPT` or `backup-REPOSITORY-TIME`. Backups
 /// store such snapshots without being asked, so only an admin may create one.
-#[must_use]
 pub fn is_backup_snapshot(name: &str) -> bool {
     let after_id = |prefix: &str| {
         let (id, rest) = name.strip_prefix(prefix)?.split_once('-')?;

@@ -15,7 +15,6 @@ pub const FORBIDDEN: &str = "forbidden";
 pub const API_TOKEN_PREFIX: &str = "xsanapi1-";
 
 /// The name in the text of an API token.
-#[must_use]
 pub fn api_token_name(text: &str) -> Option<&str> {
     text.strip_prefix(API_TOKEN_PREFIX)?.get(64..)?.strip_prefix('-')
 }
@@ -70,13 +69,11 @@ pub struct Caller {
 
 impl Caller {
     /// Whether it may know of the volume or the client with this name.
-    #[must_use]
     pub fn sees(&self, name: &str) -> bool {
         self.tenant.as_deref().is_none_or(|tenant| name.split_once('_').is_some_and(|(owner, _)| owner == tenant))
     }
 
     /// A user of the admin socket.
-    #[must_use]
     pub fn local(uid: Option<u32>) -> Self {
         Self { role: Role::Admin, token: None, uid, expires_millis: None, tenant: None }
     }

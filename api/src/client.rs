@@ -50,7 +50,6 @@ pub fn escape(value: &dyn Display) -> String {
 
 impl Rule {
     /// Its path with these parameters, in their order.
-    #[must_use]
     pub fn path_with(&self, parameters: &[&str]) -> String {
         let mut values = parameters.iter().map(|value| escape(value));
         let fill = |part: &str| if part.starts_with('{') { values.next().unwrap_or_default() } else { part.to_owned() };
@@ -60,7 +59,6 @@ impl Rule {
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ClientError {
     /// No daemon listens on the socket.
     #[error("cannot reach the cluster at {path}: {source}")]
@@ -180,7 +178,6 @@ impl fmt::Debug for Client {
 
 impl Client {
     /// Creates a client of an admin socket, without connecting.
-    #[must_use]
     pub fn new(env: Env, socket: PathBuf) -> Self {
         let transport = Arc::new(Socket { env: env.clone(), path: socket.clone() });
         Self { socket, ..Self::with_transport(env, "", transport) }
@@ -233,7 +230,6 @@ impl Client {
     }
 
     /// The path of the socket, or the URL.
-    #[must_use]
     pub fn socket(&self) -> &std::path::Path {
         &self.socket
     }

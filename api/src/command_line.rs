@@ -30,13 +30,11 @@ pub struct CommandLine(Vec<Word>);
 
 impl CommandLine {
     /// A subcommand, such as `volume create`.
-    #[must_use]
     pub fn new(subcommand: &str) -> Self {
         Self::of(subcommand, &[])
     }
 
     /// See [`command!`].
-    #[must_use]
     pub fn of(template: &str, values: &[&dyn Display]) -> Self {
         let (mut line, mut values) = (Self(Vec::new()), values.iter());
         for word in template.split_whitespace() {

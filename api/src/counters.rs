@@ -99,7 +99,6 @@ pub struct EngineStatus {
 
 impl EngineStatus {
     /// What cleaning has cost since the volume was opened.
-    #[must_use]
     pub fn cleaning_in_text(&self) -> String {
         let [copied, written, hot] =
             [self.copied_bytes, self.write_bytes, self.hot_bytes].map(xsan_types::format_bytes);
@@ -169,7 +168,6 @@ pub struct MemoryStatus {
 
 impl MemoryStatus {
     /// The name and the bytes of each use.
-    #[must_use]
     pub fn uses(&self) -> [(&'static str, u64); 4] {
         [
             ("index_cache", self.index_cache_bytes),
@@ -180,7 +178,6 @@ impl MemoryStatus {
     }
 
     /// The sum of all uses.
-    #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.uses().into_iter().fold(0, |sum, (_, bytes)| sum.saturating_add(bytes))
     }

@@ -36,7 +36,6 @@ pub struct ApiError {
 
 /// The causes that are more specific than the kind of an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ErrorCode {
     /// A volume has this name, but another size, pool, policy, source, option or label.
     ExistsWithOtherParameters,
@@ -78,7 +77,6 @@ pub enum ErrorCode {
 
 impl ErrorCode {
     /// The value of [`ApiError::code`].
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::ExistsWithOtherParameters => "exists_with_other_parameters",
@@ -124,7 +122,6 @@ impl ApiError {
     }
 
     /// Its kind. Those of authorization count as invalid.
-    #[must_use]
     pub fn error_kind(&self) -> ErrorKind {
         use ErrorKind::{Closed, Corrupt, Exists, Fenced, Internal, Invalid, NoSpace, NotFound, Unavailable};
         let kinds = [NotFound, Exists, NoSpace, Unavailable, Fenced, Corrupt, Closed, Internal];
@@ -132,7 +129,6 @@ impl ApiError {
     }
 
     /// The `volume`, `pool`, `node` or `device` with this name does not exist.
-    #[must_use]
     pub fn not_found(noun: &str, name: &str) -> Self {
         let trash = if noun == "volume" { ", or `xsan volume trash` for deleted volumes" } else { "" };
         let next_step = format!("see `{}`{trash}", crate::CommandLine::new(noun).argument("list"));
@@ -141,7 +137,6 @@ impl ApiError {
 }
 
 /// The name of a kind in the API and in docs/errors.md.
-#[must_use]
 pub fn kind_name(kind: ErrorKind) -> &'static str {
     match kind {
         ErrorKind::Invalid => "invalid",

@@ -73,7 +73,6 @@ pub enum EventSeverity {
 
 impl Event {
     /// What has happened to a node, if this is a change of its state.
-    #[must_use]
     pub fn node_change(&self) -> Option<NodeChange> {
         // Releases up to 0.2.0 have stored only these texts.
         let of_older_text = || match self.message.contains(" and is down") {
@@ -85,7 +84,6 @@ impl Event {
     }
 
     /// It is derived, so that stored events have one too.
-    #[must_use]
     pub fn severity(&self) -> EventSeverity {
         match self.kind.as_str() {
             "volume_served" => EventSeverity::Routine,

@@ -28,7 +28,6 @@ pub enum Severity {
 
 impl Severity {
     /// Its name in JSON and in text.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         ["info", "notice", "warning", "error"][self as usize]
     }
@@ -101,7 +100,6 @@ macro_rules! health_codes {
             pub const ALL: &[Self] = &[$(Self::$code),+];
 
             /// The code as users see it.
-            #[must_use]
             pub const fn as_str(&self) -> &str {
                 match self {
                     $(Self::$code => stringify!($code),)+
@@ -110,7 +108,6 @@ macro_rules! health_codes {
             }
 
             /// Its row of the table.
-            #[must_use]
             pub fn description(&self) -> $crate::health::Description {
                 use $crate::health::Description;
                 match self {

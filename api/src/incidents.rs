@@ -58,14 +58,12 @@ impl<'a> Context<'a> {
 }
 
 /// What a cause is about. It stays the same when its code changes, as from `NODE_SILENT` to `NODE_DOWN`.
-#[must_use]
 pub fn object_of(cause: &Problem) -> (&str, Option<&str>) {
     let device = cause.objects.devices.first().filter(|_| cause.code.as_str().starts_with("DEVICE_"));
     (&cause.subject, device.map(String::as_str))
 }
 
 /// The incidents of these problems, the worst first.
-#[must_use]
 pub fn incidents<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Vec<Incident<'a>> {
     let mut problems: Vec<&Problem> = problems.into_iter().collect();
     problems.sort_by_cached_key(|problem| Reverse(problem.rank()));
@@ -92,19 +90,16 @@ impl<'a> Incident<'a> {
     }
 
     /// The problem whose advice comes first.
-    #[must_use]
     pub fn head(&self) -> &'a Problem {
         self.problems().next().expect("an incident has a problem")
     }
 
     /// The problem that gives it its severity.
-    #[must_use]
     pub fn worst(&self) -> &'a Problem {
         self.consequences.first().copied().filter(|it| it.rank() > self.head().rank()).unwrap_or(self.head())
     }
 
     /// `node h2: down (and 1 more); no quorum`.
-    #[must_use]
     pub fn title(&self) -> String {
         let (head, worst) = (self.head(), self.worst());
         let more = if self.causes.len() > 1 { format!(" (and {} more)", self.causes.len() - 1) } else { String::new() };
@@ -113,7 +108,6 @@ impl<'a> Incident<'a> {
     }
 
     /// What it means for guests.
-    #[must_use]
     pub fn effect(&self, volumes: &[VolumeInfo]) -> String {
         let concerned = |test: &dyn Fn(&Problem) -> bool| {
             let problems: Vec<&Problem> = self.problems().filter(|problem| test(problem)).collect();

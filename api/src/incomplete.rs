@@ -29,7 +29,6 @@ pub struct IncompleteInfo {
 
 impl IncompleteInfo {
     /// A few words for a table.
-    #[must_use]
     pub fn summary(&self) -> String {
         match self.running {
             Some(true) => format!("incomplete ({} running)", self.operation),
@@ -39,7 +38,6 @@ impl IncompleteInfo {
     }
 
     /// A sentence about volume `name`.
-    #[must_use]
     pub fn describe(&self, name: &str) -> String {
         let state = match self.running {
             Some(true) => "is still running",
@@ -50,7 +48,6 @@ impl IncompleteInfo {
     }
 
     /// What the administrator can do about volume `name`.
-    #[must_use]
     pub fn advice(&self, name: &str) -> String {
         let operation = &self.operation;
         let delete = format!("delete the volume with `{}`", command!("volume delete {} --yes --now", name));
@@ -88,7 +85,6 @@ pub struct MarkIncomplete {
 
 impl MarkIncomplete {
     /// A mark whose writer is this process.
-    #[must_use]
     pub fn new(token: u64, operation: &str, replaces: Option<u64>) -> Self {
         let process = i32::try_from(std::process::id()).ok().and_then(xsan_env::process::Process::with_id);
         Self { token, operation: operation.to_owned(), replaces, process: process.map(|process| process.to_string()) }

@@ -25,7 +25,6 @@ pub enum JobKind {
 
 impl JobKind {
     /// Its name for people.
-    #[must_use]
     pub fn in_text(self) -> &'static str {
         match self {
             Self::Backup => "backup",
@@ -57,7 +56,6 @@ pub enum JobState {
 
 impl JobState {
     /// Its name for people.
-    #[must_use]
     pub fn in_text(self) -> &'static str {
         match self {
             Self::Running => "running",

@@ -38,7 +38,6 @@ pub struct Encryption {
 
 impl Encryption {
     /// The answer to "encrypted?" in a list.
-    #[must_use]
     pub fn in_column(&self) -> &'static str {
         match self.state {
             EncryptionState::Off => "no",
@@ -48,7 +47,6 @@ impl Encryption {
     }
 
     /// Whether new data must be encrypted.
-    #[must_use]
     pub fn is_on(&self) -> bool {
         self.state != EncryptionState::Off
     }

@@ -29,7 +29,6 @@ pub struct ChangeLabels {
 
 impl Labels {
     /// Whether there is neither a label nor a description.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.description.is_empty() && self.labels.is_empty()
     }
@@ -40,7 +39,6 @@ impl Labels {
     }
 
     /// Whether it meets all conditions of a selector such as `team=db,backup`.
-    #[must_use]
     pub fn matches(&self, selector: &str) -> bool {
         selector.split(',').filter(|term| !term.is_empty()).all(|term| match term.split_once('=') {
             Some((key, value)) => self.labels.get(key).is_some_and(|found| found == value),

@@ -17,7 +17,6 @@ pub const REPEAT_RECOVERY: &str = "stop the daemon on every host, then run `xsan
                                    Do not wipe any disk (docs/recover/quorum.md)";
 
 /// Whether a recovery has left this node directory without an identity.
-#[must_use]
 pub fn is_recovery_interrupted(dir: &Path) -> bool {
     dir.join(RECOVERY_MARKER).exists() && !dir.join(IDENTITY_FILE).exists()
 }

@@ -19,7 +19,6 @@ pub enum MetadataRole {
 
 impl MetadataRole {
     /// The role of `node`, according to one replica's view of the group.
-    #[must_use]
     pub fn of(node: NodeId, group: &raft_meta::raft::Status) -> Option<Self> {
         // A replaced replica is a member until its successor has caught up, but it will never vote again.
         let on_node = group.members.iter().filter(|(_, member)| member.node == node);
@@ -121,7 +120,6 @@ pub struct NodeStatus {
 
 impl NodeStatus {
     /// For how many seconds it has had its state; `None` if a wrong clock has dated the change in the future.
-    #[must_use]
     pub fn seconds_in_state(&self, now_millis: u64) -> Option<u64> {
         // Health tolerates this difference between clocks.
         const SKEW_MILLIS: u64 = 10_000;
@@ -192,7 +190,6 @@ pub struct DeviceInfo {
 
 impl DeviceInfo {
     /// [`DeviceInfo::write_through`] in words.
-    #[must_use]
     pub fn cache_mode(&self) -> Option<&'static str> {
         self.write_through.map(|is_so| if is_so { "write-through" } else { "write-back" })
     }

@@ -33,7 +33,6 @@ impl NotificationKind {
     ];
 
     /// Its name.
-    #[must_use]
     pub fn in_text(self) -> &'static str {
         Self::NAMED[self as usize].0
     }
@@ -120,7 +119,6 @@ pub struct NotificationTargetInfo {
 
 impl NotificationTargetInfo {
     /// What it is sent.
-    #[must_use]
     pub fn sends_in_text(&self) -> String {
         let time = crate::text::exact_duration(self.seconds.into());
         match (self.kind, self.errors_only) {

@@ -50,19 +50,16 @@ impl Rule {
     }
 
     /// Whether the operation changes something. Viewers never can.
-    #[must_use]
     pub fn is_change(&self) -> bool {
         self.method != "GET" && self.role > Role::Viewer
     }
 
     /// The lowest role with which a tenant may use it.
-    #[must_use]
     pub fn tenant_role(&self) -> Option<Role> {
         self.is_for_tenants.then(|| if self.is_change() { Role::Operator } else { Role::Viewer })
     }
 
     /// Whether a request such as `POST /v1/volumes/a/attach` is for this operation.
-    #[must_use]
     pub fn matches(&self, request: &str) -> bool {
         let Some((_, path)) = request.split_once(' ').filter(|(method, _)| self.method == *method) else {
             return false;

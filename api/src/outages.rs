@@ -39,7 +39,6 @@ pub struct ShutdownReport {
 
 impl ShutdownReport {
     /// The result, with a line for each node.
-    #[must_use]
     pub fn describe(&self) -> String {
         let mut lines = vec![match self.is_complete {
             true => "the cluster is shut down; start its hosts in any order".to_owned(),
@@ -108,7 +107,6 @@ impl ConfirmedHistory {
          knows can lose their data.";
 
     /// For people.
-    #[must_use]
     pub fn describe(&self) -> String {
         match self.nodes.is_empty() {
             true => "no data is kept for a missing host; nothing was changed".to_owned(),

@@ -96,7 +96,6 @@ pub struct SetReservable {
 
 impl Reservable {
     /// The present figures of a cluster.
-    #[must_use]
     pub fn of(view: &MetaState) -> Self {
         Self { iops: view.reservable_iops, reserved_iops: view.reserved_iops() }
     }

@@ -24,7 +24,6 @@ impl ObjectKind {
     pub const ALL: [Self; 4] = [Self::Node, Self::Device, Self::Pool, Self::Volume];
 
     /// Its name in text.
-    #[must_use]
     pub fn in_text(self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -66,7 +65,6 @@ impl ProblemObjects {
     }
 
     /// Those of one kind.
-    #[must_use]
     pub fn of(&self, kind: ObjectKind) -> &[String] {
         match kind {
             ObjectKind::Node => &self.nodes,
@@ -117,7 +115,6 @@ pub struct Advice {
 
 impl Advice {
     /// A step that usually suffices, followed by `rest`, which is only needed if that does not help.
-    #[must_use]
     pub fn steps(first: impl Into<String>, rest: impl AsRef<str>) -> Self {
         let first = first.into();
         Self { text: format!("{first}{}", rest.as_ref()), first_step: Some(first) }
@@ -163,7 +160,6 @@ pub struct Problem {
 impl Problem {
     /// A problem with this code and severity. If the code begins with `NODE_`, `POOL_` or `VOLUME_`, it concerns the object that
     /// `subject` names, and with `DEVICE_`, that node. [`Problem::about`] names other objects.
-    #[must_use]
     pub fn new(
         code: HealthCode,
         severity: Severity,
@@ -183,13 +179,11 @@ impl Problem {
     }
 
     /// What to do first.
-    #[must_use]
     pub fn first_step(&self) -> &str {
         self.next_step.as_deref().unwrap_or(&self.advice)
     }
 
     /// Whether it keeps the daemon of this node from starting again.
-    #[must_use]
     pub fn blocks_restart_of(&self, node: &str) -> bool {
         self.subject == node
             && matches!(
@@ -199,19 +193,16 @@ impl Problem {
     }
 
     /// Whether it keeps the cluster from being `ok`.
-    #[must_use]
     pub fn affects_health(&self) -> bool {
         self.severity != Severity::Info
     }
 
     /// Whether requests wait or fail because of it. Other errors put data at risk while it is served.
-    #[must_use]
     pub fn stalls(&self) -> bool {
         self.severity == Severity::Error && self.code.description().stalls
     }
 
     /// Whether it reports lost data, confirmed or not.
-    #[must_use]
     pub fn is_data_loss(&self) -> bool {
         matches!(self.code, HealthCode::VOLUME_LOST | HealthCode::COLD_DATA_LOST)
     }
@@ -224,13 +215,11 @@ impl Problem {
     }
 
     /// Whether it concerns this object.
-    #[must_use]
     pub fn concerns(&self, kind: ObjectKind, name: &str) -> bool {
         self.objects.of(kind).iter().any(|own| own == name)
     }
 
     /// Greater for worse problems.
-    #[must_use]
     pub fn rank(&self) -> impl Ord + Copy + use<> {
         let labeled = HealthCode::ALL.iter().take_while(|code| code.description().label.is_some());
         let place = labeled.take_while(|code| **code != self.code).count();
@@ -238,7 +227,6 @@ impl Problem {
     }
 
     /// The problem in a few words. A code without a label is spelled out.
-    #[must_use]
     pub fn label(&self) -> String {
         if self.unconfirmed {
             return POSSIBLE_LOSS.to_owned();
@@ -251,7 +239,6 @@ impl Problem {
     }
 
     /// The label, after the subject if that is an object: `pool p: full`.
-    #[must_use]
     pub fn title(&self) -> String {
         match ObjectKind::ALL.into_iter().find(|kind| self.concerns(*kind, &self.subject)) {
             Some(kind) => format!("{} {}: {}", kind.in_text(), self.subject, self.label()),
@@ -260,7 +247,6 @@ impl Problem {
     }
 
     /// The condition of an object whose worst problem this is.
-    #[must_use]
     pub fn condition(&self, kind: ObjectKind) -> ObjectCondition {
         let label = match (kind, ObjectKind::of_code(&self.code)) {
             (ObjectKind::Pool, Some(ObjectKind::Node | ObjectKind::Device)) => "degraded".to_owned(),

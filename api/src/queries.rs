@@ -58,7 +58,6 @@ list_query!(PageQuery {});
 
 impl PageQuery {
     /// Only the first item.
-    #[must_use]
     pub fn first() -> Self {
         Self { limit: Some(1), ..Self::default() }
     }

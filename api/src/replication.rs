@@ -251,25 +251,21 @@ pub struct ReplicatedGuest {
 
 impl ReplicationInfo {
     /// The role of this site, for people.
-    #[must_use]
     pub fn role_in_text(&self) -> String {
         if self.is_promoting { "promoting".to_owned() } else { self.role.to_string() }
     }
 
     /// The other site and its role, for people.
-    #[must_use]
     pub fn peer_in_text(&self) -> String {
         format!("{} ({})", self.peer, self.peer_role.map_or_else(|| "unknown".to_owned(), |role| role.to_string()))
     }
 
     /// The age of the newest recovery point, for people.
-    #[must_use]
     pub fn age_in_text(&self) -> String {
         self.age_seconds.map_or_else(|| "none yet".to_owned(), in_words)
     }
 
     /// What it is doing, or why it does not proceed.
-    #[must_use]
     pub fn state_in_text(&self) -> String {
         match (&self.error, self.transfer, self.age_seconds) {
             _ if self.role == ReplicationRole::Primary && self.peer_role == Some(self.role) => {

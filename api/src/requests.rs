@@ -60,7 +60,6 @@ pub struct CreatePool {
 
 impl CreatePool {
     /// A request with the default settings.
-    #[must_use]
     pub fn new(name: Option<String>, scheme: Scheme, failure_domain: Option<FailureDomain>) -> Self {
         let on_full = OnFull::default();
         let (unprotected_writes, rebuild_after_seconds) = (None, None);

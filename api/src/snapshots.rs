@@ -119,7 +119,6 @@ pub struct ChangeSchedule {
 
 impl ChangeSchedule {
     /// The request that sets every field of `schedule`.
-    #[must_use]
     pub fn to(schedule: SetSchedule, time_zone: Option<String>) -> Self {
         let SetSchedule { every_seconds, keep, daily, weekly } = schedule;
         Self {
@@ -132,7 +131,6 @@ impl ChangeSchedule {
     }
 
     /// The schedule that replaces `old`, with all zeroes for a removal; `None` if it would have no interval.
-    #[must_use]
     pub fn applied_to(&self, old: Option<SetSchedule>) -> Option<SetSchedule> {
         let every_seconds = self.every_seconds.or(old.map(|old| old.every_seconds))?;
         let base = match every_seconds {

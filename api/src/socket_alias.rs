@@ -13,14 +13,12 @@ use std::path::{Path, PathBuf};
 const LINKS: &str = "/dev/shm/xsan-links-";
 
 /// The path of the NBD socket in `dir`, for a URI. Creates the link if one is needed.
-#[must_use]
 pub fn nbd_socket(dir: &Path) -> PathBuf {
     let linked = dir.to_string_lossy().contains(['&', '%']).then(|| link_to(dir).ok()).flatten();
     linked.as_deref().unwrap_or(dir).join("nbd.sock")
 }
 
 /// The socket's own path, for definitions that must not depend on the link.
-#[must_use]
 pub fn resolve(socket: PathBuf) -> PathBuf {
     let link = socket.parent().filter(|dir| dir.to_string_lossy().starts_with(LINKS));
     link.and_then(|link| fs::read_link(link).ok()).map_or(socket, |dir| dir.join("nbd.sock"))

@@ -138,14 +138,12 @@ pub struct SourceError {
 
 impl SourceFault {
     /// A failure of this kind, without advice.
-    #[must_use]
     pub fn because(self, message: impl Into<String>) -> SourceError {
         use xsan_types::ErrorKind::{Corrupt, Unavailable};
         self.of(ApiError::new(if self == Self::Unreachable { Unavailable } else { Corrupt }, message, ""))
     }
 
     /// A failure of this kind.
-    #[must_use]
     pub fn of(self, error: impl Into<ApiError>) -> SourceError {
         SourceError { fault: self, error: error.into() }
     }

@@ -60,14 +60,12 @@ pub struct ClusterStatus {
 
 impl PoolStatus {
     /// `2 copies in each of the zones a, b`, if it has [zones](Self::zones).
-    #[must_use]
     pub fn zones_in_text(&self) -> Option<String> {
         let copies = self.scheme.width().checked_div(self.zones.len())?;
         Some(format!("{copies} copies in each of the zones {}", self.zones.join(", ")))
     }
 
     /// Its classes, for people.
-    #[must_use]
     pub fn classes_in_text(&self) -> String {
         let class = self.class.as_deref().unwrap_or("any");
         match (&self.journal_class, &self.index_of) {
@@ -80,7 +78,6 @@ impl PoolStatus {
 
 impl ClusterStatus {
     /// `data lost`, `data possibly lost` or `data suspect`, if so. `health` does not say that.
-    #[must_use]
     pub fn data_alarm(&self) -> Option<&'static str> {
         match self.problems.iter().filter(|problem| problem.is_data_loss()).map(|problem| problem.unconfirmed).min() {
             Some(false) => Some("data lost"),
@@ -150,7 +147,6 @@ pub struct MoveStatus {
 
 impl MoveStatus {
     /// Describes the priority of a move that runs, and how to raise it if the move is throttled.
-    #[must_use]
     pub fn priority_note(&self) -> Option<String> {
         match (self.priority.as_deref().filter(|_| self.waits_for.is_none()), self.gives_way) {
             (Some(_), true) => Some(format!(
@@ -310,7 +306,6 @@ pub struct PoolRoom {
 
 impl PoolRoom {
     /// [`PoolRoom::rebuild_covers`] as users call it: `host` or `disk`, for example.
-    #[must_use]
     pub fn rebuildable_loss(&self) -> Option<String> {
         self.rebuild_covers.map(|unit| if unit == FailureDomain::Device { "disk".to_owned() } else { unit.to_string() })
     }
@@ -320,7 +315,6 @@ impl PoolRoom {
 const UNUSABLE_PERCENT: u64 = 20;
 
 /// A warning if a pool cannot use a large part of its devices. Each shard of a segment needs a failure domain of its own.
-#[must_use]
 pub fn unusable_capacity(pool: &PoolStatus) -> Option<String> {
     let (raw, unusable) = (pool.room.raw_bytes?, pool.room.unusable_bytes?);
     (unusable > raw / 100 * UNUSABLE_PERCENT).then(|| {

@@ -55,7 +55,6 @@ pub struct Tolerance {
 
 impl Tolerance {
     /// The tolerance of the weakest pool.
-    #[must_use]
     pub fn of(status: &ClusterStatus, has_quorum: bool) -> Self {
         let is_used = |name: &str| {
             let reads =
@@ -122,13 +121,11 @@ pub enum DiskKind {
 
 impl DiskKind {
     /// Whether it is a physical disk.
-    #[must_use]
     pub fn is_physical(self) -> bool {
         matches!(self, Self::Hdd | Self::Ssd | Self::Nvme)
     }
 
     /// Its name in text.
-    #[must_use]
     pub fn in_text(self) -> &'static str {
         match self {
             Self::Hdd => "HDD",
@@ -159,7 +156,6 @@ pub enum SmartState {
 
 impl SmartState {
     /// Its name in text.
-    #[must_use]
     pub fn in_text(self) -> &'static str {
         match self {
             Self::Passed => "passed",
@@ -184,7 +180,6 @@ pub struct Smart {
 
 impl Smart {
     /// No verdict, for this reason.
-    #[must_use]
     pub fn not_checked(reason: impl Into<String>) -> Self {
         Self { reason: Some(reason.into()), ..Self::default() }
     }
@@ -217,7 +212,6 @@ pub struct DiskHealth {
 
 impl DiskHealth {
     /// Its errors, in words; `None` if none are known.
-    #[must_use]
     pub fn errors_in_words(&self) -> Option<String> {
         let counts = [(self.read_errors, "read error"), (self.damage_found, "report")];
         let [reads, damage] =

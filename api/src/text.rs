@@ -16,14 +16,12 @@ pub fn names(all: &[&str]) -> String {
 }
 
 /// The text with its first letter in upper case.
-#[must_use]
 pub fn capitalized(text: &str) -> String {
     let mut characters = text.chars();
     characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
 }
 
 /// A message as a sentence. It may begin with a name, whose case matters.
-#[must_use]
 pub fn sentence(text: &str) -> String {
     let is_word = text.split(' ').next().is_some_and(|word| word.chars().all(|c| c.is_ascii_lowercase() || c == ':'));
     let period = if text.is_empty() || text.ends_with(['.', '?', '!']) { "" } else { "." };
@@ -43,7 +41,6 @@ pub fn exact_duration(seconds: u64) -> String {
 }
 
 /// `50 s`, `20 min`, `3 hours`, `9 days`.
-#[must_use]
 pub fn in_words(seconds: u64) -> String {
     match seconds / 3600 {
         _ if seconds < 120 => format!("{seconds} s"),
@@ -54,7 +51,6 @@ pub fn in_words(seconds: u64) -> String {
 }
 
 /// The date and time in UTC: `2026-01-31 23:59:00Z`.
-#[must_use]
 pub fn time_of(millis: u64) -> String {
     // Only a broken clock is out of the range of dates.
     let at = i64::try_from(millis).ok().and_then(|millis| Timestamp::from_millisecond(millis).ok());
@@ -62,7 +58,6 @@ pub fn time_of(millis: u64) -> String {
 }
 
 /// The same in a form that can be part of a name: `2026-01-31T23.59.00Z`.
-#[must_use]
 pub fn name_of_time(millis: u64) -> String {
     time_of(millis).replace(' ', "T").replace(':', ".")
 }

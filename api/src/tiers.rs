@@ -59,7 +59,6 @@ pub struct TierInfo {
 
 impl TierInfo {
     /// Why a recall will not end by itself, and what to do.
-    #[must_use]
     pub fn obstacle(&self) -> Option<String> {
         let volumes = (!self.kept_for.is_empty()).then(|| self.kept_for.join(", "))?;
         Some(format!(
@@ -68,7 +67,6 @@ impl TierInfo {
     }
 
     /// An upper bound on what a full recall copies.
-    #[must_use]
     pub fn recall_bytes(&self) -> u64 {
         if self.snapshots == 0 && self.clones.is_empty() { self.live_bytes } else { self.bytes }
     }

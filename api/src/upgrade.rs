@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 /// The feature version of the cluster, and what its nodes support.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct UpgradeStatus {
     /// The cluster's feature version. A release that does not support it cannot run.
     pub feature_version: u16,
@@ -30,7 +29,6 @@ pub struct FinalizeUpgrade {
 
 /// The release that a node runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
 pub struct NodeRelease {
     /// The name of the node.
     pub name: String,
@@ -42,7 +40,6 @@ pub struct NodeRelease {
 
 impl NodeRelease {
     /// A node and its release.
-    #[must_use]
     pub fn new(name: String, version: Option<String>, supported_feature_version: Option<u16>) -> Self {
         Self { name, version, supported_feature_version }
     }
@@ -50,7 +47,6 @@ impl NodeRelease {
 
 impl UpgradeStatus {
     /// Derives the state from what the nodes support.
-    #[must_use]
     pub fn new(feature_version: u16, oldest_release: String, held: bool, nodes: Vec<NodeRelease>) -> Self {
         let supported = || nodes.iter().filter_map(|node| node.supported_feature_version);
         let state = match supported().min() {

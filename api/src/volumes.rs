@@ -181,13 +181,11 @@ impl VolumeInfo {
     }
 
     /// Where it lacks shards, for messages: the nodes of `lacks`, and a removed disk.
-    #[must_use]
     pub fn lacking_places(&self) -> Vec<String> {
         self.lacks.iter().cloned().chain(self.lacks_removed_disk.then(|| "a removed disk".to_owned())).collect()
     }
 
     /// Whether `pool` is its pool, one that it is moving out of, or one with its index.
-    #[must_use]
     pub fn has_data_in(&self, pool: &str) -> bool {
         self.pool == pool
             || self
@@ -249,20 +247,17 @@ pub enum ClientState {
 
 impl DisconnectedClient {
     /// Whether it is the device of a snapshot, which no change to the volume's content concerns.
-    #[must_use]
     pub fn has_snapshot_among(&self, devices: &[MappedDevice]) -> bool {
         devices.iter().any(|device| device.client == self.id && device.name.contains('@'))
     }
 
     /// The message of a command that these clients prevent.
-    #[must_use]
     pub fn refusal(volume: &str, clients: &[Self]) -> String {
         let list: Vec<String> = clients.iter().map(ToString::to_string).collect();
         format!("volume {volume:?} is in use by {}: {}", counted(clients.len(), "disconnected client"), list.join("; "))
     }
 
     /// The advice for that message.
-    #[must_use]
     pub fn advice(volume: &str) -> String {
         format!(
             "shut down the guest or detach the disk; if the client is gone or no longer uses the volume, run `{}`",
@@ -338,7 +333,6 @@ pub enum RepairWait {
 
 impl RepairWait {
     /// The cause, as a clause.
-    #[must_use]
     pub fn reason(self) -> &'static str {
         match self {
             Self::Offline => "redundancy is restored when the devices return or are rebuilt",

@@ -77,7 +77,6 @@ pub struct AtRisk {
 
 impl AtRisk {
     /// One sentence that names every volume; `None`: there are none.
-    #[must_use]
     pub fn describe(volumes: &[Self]) -> Option<String> {
         let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         volumes.iter().for_each(|volume| by_reason.entry(&volume.why).or_default().push(&volume.name));

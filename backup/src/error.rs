@@ -8,7 +8,6 @@ use xsan_types::{BlockRange, ErrorKind};
 
 /// An error of this crate.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The place cannot be used.
     #[error(transparent)]
@@ -116,7 +115,6 @@ pub enum Error {
 
 impl Error {
     /// What the caller can do about it.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Store(error) => error.kind,
@@ -147,7 +145,6 @@ impl Error {
     }
 
     /// Whether an object cannot be read because it is in an archive storage class.
-    #[must_use]
     pub fn is_archived(&self) -> bool {
         matches!(self, Self::Store(error) if error.is_archived())
     }

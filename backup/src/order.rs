@@ -5,14 +5,12 @@ use crate::format::record::Backup;
 use std::collections::BTreeMap;
 
 /// The number at the end of a snapshot's ID, `VOLUME@NUMBER`. A later snapshot of the volume has a higher one.
-#[must_use]
 pub fn snapshot_number(id: &str) -> Option<u64> {
     id.rsplit_once('@')?.1.parse().ok()
 }
 
 impl Backup {
     /// Whether both are backups of one volume, whatever its names were.
-    #[must_use]
     pub fn has_volume_of(&self, other: &Self) -> bool {
         (self.cluster, self.volume) == (other.cluster, other.volume)
     }
@@ -21,7 +19,6 @@ impl Backup {
     ///
     /// Of two volumes, the one that was backed up later counts as newer. If that was not recorded, the dates must agree with
     /// the order in which the volumes were created.
-    #[must_use]
     pub fn is_as_new_as(&self, other: &Self) -> bool {
         match self.provenance.sequence.zip(other.provenance.sequence) {
             _ if self.has_volume_of(other) => self.position() >= other.position(),

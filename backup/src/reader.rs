@@ -49,7 +49,6 @@ impl Reader {
     }
 
     /// What the backup is of.
-    #[must_use]
     pub fn backup(&self) -> &Backup {
         &self.0.backup
     }

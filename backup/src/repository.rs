@@ -113,13 +113,11 @@ impl Repository {
     }
 
     /// Whether it has a key.
-    #[must_use]
     pub fn is_encrypted(&self) -> bool {
         self.key.encrypts
     }
 
     /// The repository's random ID, as 32 hex digits.
-    #[must_use]
     pub fn id(&self) -> String {
         format!("{:032x}", self.key.id)
     }
@@ -137,13 +135,11 @@ impl Repository {
     }
 
     /// Whether a delete has shown that the store keeps deleted objects as old versions.
-    #[must_use]
     pub fn keeps_deleted(&self) -> bool {
         self.objects.keeps_deleted()
     }
 
     /// The label of new backups.
-    #[must_use]
     pub fn label(&self) -> Option<&str> {
         self.label.as_deref()
     }

@@ -15,7 +15,6 @@ impl ScratchKey {
     pub const OVERHEAD: usize = 16 + NONCE_LEN;
 
     /// Generates one.
-    #[must_use]
     pub fn new(env: &Env) -> Self {
         let key = UnboundKey::new(&CHACHA20_POLY1305, &crate::repository::random::<32>(env));
         Self { key: LessSafeKey::new(key.expect("the key has the algorithm's length")), counter: 0 }

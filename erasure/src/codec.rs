@@ -41,7 +41,6 @@ impl Codec {
     /// # Panics
     /// When the environment variable [`KERNEL_VARIABLE`](crate::KERNEL_VARIABLE) asks for a kernel that cannot be had.
     /// A daemon calls [`Kernel::chosen`] at its start and refuses there.
-    #[must_use]
     pub fn new(scheme: Scheme) -> Self {
         match Kernel::chosen().and_then(|kernel| Self::with_kernel(scheme, kernel)) {
             Ok(codec) => codec,
@@ -61,13 +60,11 @@ impl Codec {
     }
 
     /// The scheme it was made for.
-    #[must_use]
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
 
     /// The kernel it runs on.
-    #[must_use]
     pub fn kernel(&self) -> Kernel {
         self.kernel.kernel()
     }

@@ -30,7 +30,6 @@ impl fmt::Display for ShardRole {
 
 /// A refused call. Nothing was written to any output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// An encode needs exactly k data and m parity shards.
     #[error("{found} {role} shards given, the scheme has {expected}")]
@@ -111,7 +110,6 @@ pub enum Error {
 
 impl Error {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::TooFewShards { .. } => ErrorKind::Unavailable,

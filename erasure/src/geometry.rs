@@ -49,7 +49,6 @@ pub struct Row {
 
 impl Row {
     /// The row's bytes in every shard.
-    #[must_use]
     pub fn shard_range(&self) -> Range<u64> {
         self.shard_offset..self.shard_offset + self.unit
     }
@@ -90,55 +89,46 @@ impl Stripe {
     }
 
     /// The scheme.
-    #[must_use]
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
 
     /// Data shards.
-    #[must_use]
     pub fn k(&self) -> usize {
         self.scheme.k()
     }
 
     /// Parity shards, or further copies.
-    #[must_use]
     pub fn m(&self) -> usize {
         self.scheme.tolerates()
     }
 
     /// The unit of full rows, in bytes, as given.
-    #[must_use]
     pub fn unit(&self) -> u32 {
         self.unit
     }
 
     /// Bytes of the segment, as given.
-    #[must_use]
     pub fn length(&self) -> u64 {
         self.length
     }
 
     /// Bytes of every shard: the rows' units. 0 for an empty segment.
-    #[must_use]
     pub fn shard_bytes(&self) -> u64 {
         self.full_rows() * self.full_unit() + self.last_unit()
     }
 
     /// Bytes of all data shards together; from [`Stripe::length`] to here they are zeros.
-    #[must_use]
     pub fn padded_bytes(&self) -> u64 {
         self.shard_bytes() * self.k() as u64
     }
 
     /// Number of rows.
-    #[must_use]
     pub fn row_count(&self) -> u64 {
         self.full_rows() + u64::from(self.last_unit() > 0)
     }
 
     /// The row with a number below [`Stripe::row_count`].
-    #[must_use]
     pub fn row(&self, number: u64) -> Option<Row> {
         let unit = if number < self.full_rows() { self.full_unit() } else { self.last_unit() };
         (number < self.row_count()).then(|| Row {
@@ -156,7 +146,6 @@ impl Stripe {
     }
 
     /// The row a byte of a shard lies in; nothing outside the shard.
-    #[must_use]
     pub fn row_of(&self, shard_offset: u64) -> Option<Row> {
         if shard_offset < self.shard_bytes() { self.row(shard_offset / self.full_unit()) } else { None }
     }
@@ -174,7 +163,6 @@ impl Stripe {
 
     /// The byte of the segment at `shard_offset` of shard `index`: the inverse of [`Stripe::map`]. Nothing for padding,
     /// for parity, and outside the shard. Every copy of a `replica(n)` has all bytes.
-    #[must_use]
     pub fn segment_offset(&self, index: ShardIndex, shard_offset: u64) -> Option<u64> {
         let row = self.row_of(shard_offset)?;
         let index = usize::from(index.0);

@@ -43,7 +43,6 @@ pub struct Admission {
 
 impl Admission {
     /// A budget of `total` bytes (at least one quantum of 256 KiB).
-    #[must_use]
     pub fn new(total: u64) -> Self {
         let total = total.max(QUANTUM);
         let state = Arc::new(Mutex::new(State { available: total, parked: 0, queue: VecDeque::new() }));
@@ -60,20 +59,17 @@ impl Admission {
     }
 
     /// Bytes charged now.
-    #[must_use]
     pub fn used(&self) -> u64 {
         self.total - self.lock().available
     }
 
     /// Whether a connection waits for bytes.
-    #[must_use]
     pub fn is_contended(&self) -> bool {
         let has_waiters = !self.lock().queue.is_empty();
         has_waiters || self.whole.as_ref().is_some_and(|whole| whole.is_contended())
     }
 
     /// An account for one connection.
-    #[must_use]
     pub fn account(&self) -> Account {
         let whole = self.whole.as_ref().map(|whole| Box::new(whole.account()));
         Account { admission: self.clone(), held: 0, waiter: None, has_waited: false, whole }
@@ -199,7 +195,6 @@ impl Account {
     }
 
     /// Whether any connection waits for bytes.
-    #[must_use]
     pub fn is_contended(&self) -> bool {
         self.admission.is_contended()
     }

@@ -19,7 +19,6 @@ const OPTION_BYTES_MAX: usize = 16 << 20;
 
 /// What went wrong.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ClientError {
     /// The connection.
     #[error("the connection failed")]
@@ -49,7 +48,6 @@ pub enum ClientError {
 
 impl ClientError {
     /// The error number of a failed request.
-    #[must_use]
     pub fn errno(&self) -> Option<u32> {
         match self {
             Self::Failed { errno, .. } => Some(*errno),
@@ -58,7 +56,6 @@ impl ClientError {
     }
 
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> xsan_types::ErrorKind {
         use xsan_types::ErrorKind as K;
         match self {
@@ -123,13 +120,11 @@ pub struct Connect {
 
 impl Connect {
     /// Everything modern: extended headers and the allocation map.
-    #[must_use]
     pub fn to(export: &str) -> Self {
         Self { export: export.to_owned(), style: Style::Extended, status: true, since: None }
     }
 
     /// As [`Connect::to`] in another style; simple replies have no map.
-    #[must_use]
     pub fn in_style(export: &str, style: Style) -> Self {
         Self { export: export.to_owned(), style, status: style.chunked(), since: None }
     }
@@ -333,7 +328,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
 }
 
 /// Data of INFO and GO.
-#[must_use]
 pub fn info_data(export: &str, items: &[u16]) -> Vec<u8> {
     let mut data = Vec::new();
     data.extend(u32::try_from(export.len()).unwrap_or(u32::MAX).to_be_bytes());
@@ -344,7 +338,6 @@ pub fn info_data(export: &str, items: &[u16]) -> Vec<u8> {
 }
 
 /// Data of LIST_META_CONTEXT and SET_META_CONTEXT.
-#[must_use]
 pub fn meta_data(export: &str, queries: &[&str]) -> Vec<u8> {
     let mut data = Vec::new();
     let string = |text: &str, data: &mut Vec<u8>| {
@@ -460,13 +453,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// What the server told of the export.
-    #[must_use]
     pub fn description(&self) -> &Description {
         &self.description
     }
 
     /// Bytes of the export.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.description.size
     }
@@ -477,13 +468,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Whether the server granted `base:allocation`.
-    #[must_use]
     pub fn has_status(&self) -> bool {
         self.contexts.allocation.is_some()
     }
 
     /// The cookie that the next request will have.
-    #[must_use]
     pub fn next_cookie(&self) -> u64 {
         self.cookie + 1
     }
@@ -572,7 +561,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// A write as this connection's style wants it.
-    #[must_use]
     pub fn write_request<'a>(&self, offset: u64, payload: &'a [u8], flags: u16) -> Request<'a> {
         let flags = if self.style == Style::Extended { flags | command_flag::PAYLOAD_LEN } else { flags };
         Request { command: command::WRITE, flags, offset, length: payload.len() as u64, payload }

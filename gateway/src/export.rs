@@ -9,7 +9,6 @@ use xsan_env::{Buf, Env};
 
 /// Errors a client can be told. Each maps to one NBD errno (docs/errors.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ExportError {
     /// EINVAL: the request breaks a rule (unaligned beyond what is allowed, outside the volume, unknown flag).
     #[error("invalid request")]
@@ -190,7 +189,6 @@ pub enum Transport {
 
 impl Transport {
     /// Whether clients that come this way may share an export.
-    #[must_use]
     pub fn multi_conn(self) -> bool {
         match self {
             Self::Unix => true,
@@ -220,7 +218,6 @@ pub trait Exports: Send + Sync + 'static {
 
 /// Why an export was not opened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum OpenError {
     /// No export of that name.
     #[error("no such export")]

@@ -73,7 +73,6 @@ fn bit(block: u64) -> u16 {
 
 impl MemoryExport {
     /// An empty volume: 512-byte granularity, 4 KiB preferred, payloads up to 32 MiB.
-    #[must_use]
     pub fn new(name: &str, size: u64, multi_conn: bool, pool: BufPool) -> Self {
         let info = ExportInfo {
             name: name.to_owned(),
@@ -310,7 +309,6 @@ pub struct MemoryExports(Vec<Arc<dyn Export>>);
 
 impl MemoryExports {
     /// The given exports.
-    #[must_use]
     pub fn new(exports: impl IntoIterator<Item = Arc<dyn Export>>) -> Self {
         Self(exports.into_iter().collect())
     }

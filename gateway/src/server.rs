@@ -106,7 +106,6 @@ pub struct Server(Arc<Shared>);
 
 impl Server {
     /// A gateway without listeners. `pool` gives the memory for what is received.
-    #[must_use]
     pub fn new(env: Env, pool: BufPool, exports: Arc<dyn Exports>, limits: Limits) -> Self {
         Self(Arc::new(Shared {
             env,
@@ -161,7 +160,6 @@ impl Server {
     }
 
     /// What it offers.
-    #[must_use]
     pub fn exports(&self) -> Arc<dyn Exports> {
         Arc::clone(&self.0.exports)
     }
@@ -275,7 +273,6 @@ impl Server {
     }
 
     /// The clients of the export with that key ([`crate::Export::key`]), oldest first.
-    #[must_use]
     pub fn clients(&self, key: &str) -> Vec<ClientInfo> {
         self.0.sessions.clients(key)
     }
@@ -286,13 +283,11 @@ impl Server {
     }
 
     /// Connections, counting those still in their handshake.
-    #[must_use]
     pub fn connections(&self) -> usize {
         self.0.sessions.count()
     }
 
     /// Payload bytes under way, of at most [`Limits::gateway_bytes_max`].
-    #[must_use]
     pub fn bytes_under_way(&self) -> u64 {
         self.0.admission.used()
     }

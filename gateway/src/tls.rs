@@ -16,7 +16,6 @@ use xsan_env::Env;
 
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum TlsError {
     /// Not PEM, or nothing of the wanted kind in it.
     #[error("no usable {what} in the PEM file")]
@@ -42,7 +41,6 @@ pub enum TlsError {
 
 impl TlsError {
     /// All are wrong configuration.
-    #[must_use]
     pub fn kind(&self) -> xsan_types::ErrorKind {
         xsan_types::ErrorKind::Invalid
     }
@@ -57,13 +55,11 @@ pub struct Tls {
 
 impl Tls {
     /// No certificates: STARTTLS is refused, unless the gate offers TLS.
-    #[must_use]
     pub fn off() -> Self {
         Self::default()
     }
 
     /// TLS by `mode` with the certificates of `config` (see [`server_config`]).
-    #[must_use]
     pub fn new(mode: TlsMode, config: Arc<ServerConfig>) -> Self {
         let acceptor = (!matches!(mode, TlsMode::Off)).then(|| TlsAcceptor::from(config));
         Self { mode, acceptor }

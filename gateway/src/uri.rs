@@ -11,14 +11,12 @@ const ESCAPED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/').remove(b'@');
 
 /// The URI of an export on a unix socket.
-#[must_use]
 pub fn unix(export: &str, socket: &Path) -> String {
     let socket = percent_encode(socket.as_os_str().as_bytes(), ESCAPED);
     format!("nbd+unix:///{}?socket={socket}", percent_encode(export.as_bytes(), ESCAPED))
 }
 
 /// The URI of an export on TCP.
-#[must_use]
 pub fn tcp(export: &str, address: SocketAddr) -> String {
     // The zone of a link-local IPv6 address follows a percent sign (RFC 6874).
     let address = address.to_string().replace('%', "%25");
@@ -26,7 +24,6 @@ pub fn tcp(export: &str, address: SocketAddr) -> String {
 }
 
 /// The socket path in a URI from [`unix`]. Also accepts the unescaped paths that older daemons report.
-#[must_use]
 pub fn socket(uri: &str) -> Option<PathBuf> {
     let (_, path) = uri.strip_prefix("nbd+unix:")?.split_once("socket=")?;
     Some(OsString::from_vec(percent_decode_str(path).collect()).into())

@@ -31,7 +31,6 @@ impl Default for BlockCache {
 
 impl BlockCache {
     /// A cache of at most `bytes_max` bytes, its bookkeeping included.
-    #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         // The library rounds the room of each shard up.
         let blocks = bytes_max / ENTRY_BYTES / SHARDS as u64 * SHARDS as u64;
@@ -45,7 +44,6 @@ impl BlockCache {
     }
 
     /// Most blocks that it holds.
-    #[must_use]
     pub fn blocks_max(&self) -> u64 {
         self.blocks_max
     }

@@ -7,7 +7,6 @@ use xsan_types::{DeviceId, ErrorKind, Generation, RegisterError, SegmentName, Vo
 
 /// Why a request or an open failed.
 #[derive(Clone, Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum VolumeError {
     /// Offset, length or size outside the rules.
     #[error("the request lies outside the volume or is not aligned to 512 bytes")]
@@ -102,7 +101,6 @@ pub enum VolumeError {
 
 impl VolumeError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Invalid | Self::Unfetched => ErrorKind::Invalid,

@@ -108,7 +108,6 @@ impl MemoryStore {
     ///
     /// # Panics
     /// When there are fewer devices than positions.
-    #[must_use]
     pub fn new(config: MemoryConfig) -> Self {
         assert!(config.devices as usize >= config.scheme.width(), "one device per position");
         assert!(u64::from(config.sector) <= BLOCK_BYTES && config.sector.is_power_of_two(), "a sector size");
@@ -158,13 +157,11 @@ impl MemoryStore {
     }
 
     /// All devices, in order.
-    #[must_use]
     pub fn devices(&self) -> Vec<DeviceId> {
         self.state().order.clone()
     }
 
     /// Whether the device answers.
-    #[must_use]
     pub fn is_up(&self, device: DeviceId) -> bool {
         self.state().device(device).up
     }
@@ -295,13 +292,11 @@ impl MemoryStore {
     }
 
     /// How often holes were to be filled.
-    #[must_use]
     pub fn fills(&self) -> u64 {
         self.state().fills
     }
 
     /// Segments that got all their missing positions, in that order.
-    #[must_use]
     pub fn filled(&self) -> Vec<SegmentName> {
         self.state().filled.clone()
     }
@@ -320,13 +315,11 @@ impl MemoryStore {
     }
 
     /// Reads of sealed segments so far.
-    #[must_use]
     pub fn reads(&self) -> u64 {
         self.0.faults.lock().expect("faults lock").reads
     }
 
     /// The longest chain of delayed calls so far in which each began after the answer to the one before.
-    #[must_use]
     pub fn rounds(&self) -> u64 {
         self.0.faults.lock().expect("faults lock").rounds
     }
@@ -339,7 +332,6 @@ impl MemoryStore {
 
     /// While the receiver exists, it gets a sender for each copy of a cleaner. The copy is sealed after a message, and fails if the
     /// sender is dropped.
-    #[must_use]
     pub fn hold_copies(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
         let (sender, receiver) = mpsc::channel(64);
         self.0.faults.lock().expect("faults lock").copies = Some(sender);
@@ -347,7 +339,6 @@ impl MemoryStore {
     }
 
     /// Bytes of all sealed segments that have shards.
-    #[must_use]
     pub fn used(&self) -> usize {
         let state = self.state();
         state.segments.values().filter(|sealed| !sealed.shards.is_empty()).map(|sealed| sealed.body.len()).sum()
@@ -391,19 +382,16 @@ impl MemoryStore {
     }
 
     /// Names of all segments of a volume with at least one shard somewhere.
-    #[must_use]
     pub fn segments(&self, volume: VolumeId) -> Vec<SegmentName> {
         self.state().segments.keys().copied().filter(|name| name.volume == volume).collect()
     }
 
     /// The bytes of a sealed segment, whoever is down.
-    #[must_use]
     pub fn body(&self, segment: SegmentName) -> Option<Buf> {
         self.state().segments.get(&segment).map(|sealed| sealed.body.clone())
     }
 
     /// Members of a volume: device, set, and the names of the open replicas.
-    #[must_use]
     pub fn members(&self, volume: VolumeId) -> Vec<(DeviceId, SetId, Vec<SegmentName>)> {
         let state = self.state();
         let mut found = Vec::new();
@@ -418,7 +406,6 @@ impl MemoryStore {
     }
 
     /// Calls made so far: the number the next planned fault counts from.
-    #[must_use]
     pub fn calls(&self) -> u64 {
         self.0.faults.lock().expect("faults lock").calls
     }
@@ -436,7 +423,6 @@ impl MemoryStore {
     }
 
     /// Faults that have not happened yet.
-    #[must_use]
     pub fn planned_faults(&self) -> usize {
         self.0.faults.lock().expect("faults lock").planned.len()
     }

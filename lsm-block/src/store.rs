@@ -21,7 +21,6 @@ pub type StoreResult<T> = BoxFuture<'static, Result<T, StoreError>>;
 
 /// Why the store refused or failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum StoreError {
     /// A device does not answer; nothing is known of the outcome.
     #[error("device {device} does not answer")]
@@ -73,7 +72,6 @@ pub enum StoreError {
 
 impl StoreError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Unavailable { .. } | Self::TooFew { .. } | Self::Bucket { .. } | Self::Unlocated => {
@@ -122,7 +120,6 @@ pub enum Check {
 
 impl Check {
     /// Whether these are the bytes that it proves.
-    #[must_use]
     pub fn holds(&self, bytes: &[u8]) -> bool {
         match self {
             Self::Unverified => true,
@@ -326,13 +323,11 @@ pub struct GroupRevision {
 
 impl Revisions {
     /// The last change of a group; `None` if it is unknown.
-    #[must_use]
     pub fn group(&self, pg: PgId) -> Option<&GroupRevision> {
         self.groups.get(&pg.pool)?.get(pg.index as usize)
     }
 
     /// Whether the device of a journal member is healthy, and served by the process that created the member.
-    #[must_use]
     pub fn is_healthy(&self, member: MemberRef) -> bool {
         self.devices.get(&member.device).is_some_and(|device| device.healthy == Some(member.incarnation))
     }

@@ -22,7 +22,6 @@ const LACK_IGNORED: f64 = 0.5;
 pub const SUGGESTED_MIN: u32 = 32;
 
 /// A number of groups that spreads well: about 100 positions per device, a power of two, 32..=65536.
-#[must_use]
 pub fn suggested_pg_count(device_count: usize, width: usize) -> u32 {
     let wanted = device_count.saturating_mul(100) / width.max(1);
     u32::try_from(wanted.clamp(SUGGESTED_MIN as usize, 1 << 16)).unwrap_or(1 << 16).next_power_of_two()

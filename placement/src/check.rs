@@ -56,7 +56,6 @@ pub struct DeviceLoad {
 
 impl DeviceLoad {
     /// Load over fair share: 1 is fair. A device whose share is 0 and that holds nothing is fair.
-    #[must_use]
     pub fn ratio(&self) -> f64 {
         if self.positions == 0 && self.fair == 0.0 { 1.0 } else { f64::from(self.positions) / self.fair }
     }
@@ -75,20 +74,17 @@ pub struct Report {
 
 impl Report {
     /// The largest load over fair share; 0 without devices.
-    #[must_use]
     pub fn ratio_max(&self) -> f64 {
         self.loads.iter().map(DeviceLoad::ratio).fold(0.0, f64::max)
     }
 
     /// The smallest load over fair share; infinite without devices.
-    #[must_use]
     pub fn ratio_min(&self) -> f64 {
         self.loads.iter().map(DeviceLoad::ratio).fold(f64::INFINITY, f64::min)
     }
 }
 
 /// Checks `table` against `topology`.
-#[must_use]
 pub fn check(topology: &Topology, table: &PgTable) -> Report {
     let mut report = Report::default();
     let mut counts: BTreeMap<DeviceId, u32> = BTreeMap::new();

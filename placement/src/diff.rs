@@ -29,19 +29,16 @@ pub struct Diff {
 
 impl Diff {
     /// Bytes of all moves.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.moves.iter().fold(0, |sum, step| sum.saturating_add(step.bytes))
     }
 
     /// Bytes that each device must get.
-    #[must_use]
     pub fn bytes_in(&self) -> BTreeMap<DeviceId, u64> {
         self.sums(|step| step.to)
     }
 
     /// Bytes that each device can free afterwards.
-    #[must_use]
     pub fn bytes_out(&self) -> BTreeMap<DeviceId, u64> {
         self.sums(|step| step.from)
     }

@@ -5,7 +5,6 @@ use xsan_types::{DeviceId, ErrorKind, NodeId};
 
 /// Why a topology, a shape or a table was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum PlacementError {
     /// Fewer failure domains with room than positions.
     #[error("the pool needs {needed} {domain}s with devices, but can use only {found}")]
@@ -68,7 +67,6 @@ pub enum PlacementError {
 
 impl PlacementError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::TooFewDomains { .. } | Self::TooFewInZone { .. } => ErrorKind::Unavailable,

@@ -14,7 +14,6 @@ use xsan_types::{DeviceId, PgId};
 /// `past` are the tables before it that may still count, the newest first. A position goes back to where it was if it can.
 /// It never goes to a failure domain in which another position of its group was, unless `emptied` says that this one is
 /// done: one domain would have the only copies of both. Where no device is left the position stays.
-#[must_use]
 pub fn redirect(topology: &Topology, table: &PgTable, past: &[&PgTable], emptied: &BTreeSet<DeviceId>) -> PgTable {
     let domains = topology.by_domain(table.failure_domain);
     let takes_data = |id: &DeviceId| topology.device(*id).filter(|device| device.takes_data());
@@ -37,7 +36,6 @@ pub fn redirect(topology: &Topology, table: &PgTable, past: &[&PgTable], emptied
 }
 
 /// `table` with those positions of `returned` devices back that were theirs when the move began. The rest is as for [`redirect`].
-#[must_use]
 pub fn turn_back(
     topology: &Topology,
     table: &PgTable,
@@ -64,7 +62,6 @@ pub fn turn_back(
 
 /// `table` with positions that are on their way to devices of `from` sent to those of `to` instead, as far as their
 /// shares go. The rest is as for [`redirect`].
-#[must_use]
 pub fn divert(
     topology: &Topology,
     table: &PgTable,

@@ -52,7 +52,6 @@ pub struct PgTable {
 
 impl PgTable {
     /// The shape of this table.
-    #[must_use]
     pub fn shape(&self) -> Shape {
         Shape {
             pool: self.pool,
@@ -66,7 +65,6 @@ impl PgTable {
     ///
     /// A group beyond the end comes from a split that this table does not know yet. It has the devices of its parent
     /// (docs/design/placement.md#placement-groups).
-    #[must_use]
     pub fn group(&self, pg: PgId) -> Option<&[Option<DeviceId>]> {
         if pg.pool != self.pool || pg.index >= PG_COUNT_MAX {
             return None;
@@ -81,7 +79,6 @@ impl PgTable {
     }
 
     /// The device of a position; `None` for a hole.
-    #[must_use]
     pub fn get(&self, at: Position) -> Option<DeviceId> {
         *self.positions.get(at.group as usize)?.get(usize::from(at.index))?
     }
@@ -101,13 +98,11 @@ impl PgTable {
     }
 
     /// The devices that hold a position.
-    #[must_use]
     pub fn devices(&self) -> BTreeSet<DeviceId> {
         self.positions.iter().flatten().flatten().copied().collect()
     }
 
     /// Whether any position is held by `device`.
-    #[must_use]
     pub fn holds(&self, device: DeviceId) -> bool {
         self.positions.iter().flatten().any(|position| *position == Some(device))
     }

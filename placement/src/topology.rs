@@ -148,25 +148,21 @@ impl Topology {
     }
 
     /// The devices, ordered by id.
-    #[must_use]
     pub fn devices(&self) -> &[Device] {
         &self.devices
     }
 
     /// The device with this id.
-    #[must_use]
     pub fn device(&self, id: DeviceId) -> Option<&Device> {
         self.devices.binary_search_by_key(&id, |device| device.id).ok().and_then(|at| self.devices.get(at))
     }
 
     /// How many failure domains at `level` have a device that takes data.
-    #[must_use]
     pub fn domain_count(&self, level: FailureDomain) -> usize {
         self.by_domain(level).len()
     }
 
     /// Whether two devices stand in one failure domain at `level`.
-    #[must_use]
     pub fn share_domain(&self, a: &Device, b: &Device, level: FailureDomain) -> bool {
         domain_of(a, level) == domain_of(b, level)
     }

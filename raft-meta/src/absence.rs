@@ -36,7 +36,6 @@ impl fmt::Display for Job {
 
 impl MetaState {
     /// Whether somebody has paused it.
-    #[must_use]
     pub fn is_paused(&self, job: Job) -> bool {
         self.paused.contains(&job)
     }
@@ -50,19 +49,16 @@ impl MetaState {
     }
 
     /// How long devices may be away before a pool's data on them is rebuilt elsewhere; `None`: as long as nobody says so.
-    #[must_use]
     pub fn rebuild_after(&self, pool: PoolId) -> Option<Duration> {
         self.option(Target::Pool(pool), REBUILD_AFTER).filter(|seconds| *seconds > 0).map(Duration::from_secs)
     }
 
     /// Whether the rebuilds and moves of a pool take precedence over guests.
-    #[must_use]
     pub fn prefers_redundancy(&self, pool: PoolId) -> bool {
         self.flag(Target::Pool(pool), REBUILD_PRIORITY)
     }
 
     /// How long a node in maintenance may be away; `None`: it is in none.
-    #[must_use]
     pub fn maintenance(&self, node: NodeId) -> Option<Duration> {
         self.maintenance.get(&node).map(|seconds| Duration::from_secs((*seconds).into()))
     }
@@ -97,13 +93,11 @@ impl MetaState {
     }
 
     /// Whether a device was set aside, and no move of this pool has been planned with it since.
-    #[must_use]
     pub fn has_former_positions(&self, pool: PoolId, device: DeviceId) -> bool {
         self.former_positions.get(&pool).and_then(|former| former.get(&device)).is_some_and(|held| !held.is_empty())
     }
 
     /// Whether the move of a pool gives a device that was set aside its share back.
-    #[must_use]
     pub fn has_return(&self, pool: PoolId) -> bool {
         let next = self.pools.get(&pool).and_then(|pool| pool.next.as_ref());
         // A move that has turned back may leave some of its positions to the next one.

@@ -84,7 +84,6 @@ impl fmt::Display for ServiceAddress {
 
 impl ServiceAddress {
     /// Whether a host may have it: no group, no network's own address, no broadcast.
-    #[must_use]
     pub fn is_usable(&self) -> bool {
         let fits = match self.address {
             IpAddr::V4(address) => {
@@ -111,7 +110,6 @@ impl ServiceAddress {
     }
 
     /// Whether `other` lies in the same subnet, by this prefix.
-    #[must_use]
     pub fn is_near(&self, other: IpAddr) -> bool {
         match (self.address, other) {
             (IpAddr::V4(one), IpAddr::V4(other)) => {

@@ -544,7 +544,6 @@ impl MetaState {
 
 /// A rule of the state that does not hold: a bug, or damage that no checksum saw.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum BrokenRule {
     /// A node's id.
     #[error("{0} is stored under the wrong ID, or its ID has not been allocated")]

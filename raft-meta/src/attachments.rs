@@ -33,32 +33,27 @@ impl ClientId {
     pub const CERTIFICATE_PREFIX: &str = "client=";
 
     /// Whether it may not write.
-    #[must_use]
     pub fn is_reader(&self) -> bool {
         self.key.starts_with(Self::READER_PREFIX)
     }
 
     /// Whether it is recognized exactly when it reconnects.
-    #[must_use]
     pub fn is_process(&self) -> bool {
         !self.key.contains(Self::NUMBER_SEPARATOR)
     }
 
     /// What a fence records of it: its process, its certificate or its address. It is the last part of its origin.
-    #[must_use]
     pub fn identity(&self) -> &str {
         let origin = self.key.split([Self::SNAPSHOT_SEPARATOR, Self::NUMBER_SEPARATOR]).next().unwrap_or_default();
         origin.trim_start_matches(Self::READER_PREFIX).rsplit(',').next().unwrap_or_default()
     }
 
     /// Its entry in the [fences](crate::fences::Fenced) of a volume. A reader is fenced apart from the writers of its identity.
-    #[must_use]
     pub fn fence(&self) -> String {
         [if self.is_reader() { Self::READER_PREFIX } else { "" }, self.identity()].concat()
     }
 
     /// The root of the snapshot that it reads; `None` for a client of the volume itself.
-    #[must_use]
     pub fn snapshot(&self) -> Option<u64> {
         self.key.split_once(Self::SNAPSHOT_SEPARATOR)?.1.split('#').next()?.parse().ok()
     }

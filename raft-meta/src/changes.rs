@@ -8,7 +8,6 @@ use xsan_types::VolumeId;
 impl MetaState {
     /// The volumes of which anything differs from `before`, including created and deleted ones. A deleted one may be missing from
     /// [`MetaState::volumes`]. The cost follows the number of changes, unless `before` is unrelated or hundreds of changes older.
-    #[must_use]
     pub fn changed_volumes(&self, before: &Self) -> BTreeSet<VolumeId> {
         let mut ids = BTreeSet::new();
         macro_rules! compare {
@@ -33,7 +32,6 @@ impl MetaState {
     }
 
     /// Whether everything that does not belong to one volume equals `before`. Disk stamps, join tokens and records are ignored.
-    #[must_use]
     pub fn same_cluster(&self, before: &Self) -> bool {
         macro_rules! same {
             ($($($field:ident).+),+) => {

@@ -71,7 +71,6 @@ impl From<ClassCommand> for Command {
 
 /// Why a command that concerns classes is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ClassError {
     /// A class lacks failure domains.
     #[error("pool {pool} needs {needed} {domain}(s) with disks of class {class}, but would have {found}")]
@@ -128,37 +127,31 @@ impl MetaState {
     }
 
     /// The class of a device; `None` until its node has detected it.
-    #[must_use]
     pub fn class_of(&self, device: DeviceId) -> Option<Name> {
         self.record::<DeviceClass>(None, &device.to_string()).ok().flatten().map(|class| class.0)
     }
 
     /// The classes of a pool.
-    #[must_use]
     pub fn classes_of(&self, pool: PoolId) -> Classes {
         self.pool_classes().classes.remove(&pool).unwrap_or_default()
     }
 
     /// Whether any pool is restricted to a class.
-    #[must_use]
     pub fn uses_classes(&self) -> bool {
         self.pool_classes().classes.values().any(|classes| classes.data.is_some())
     }
 
     /// Whether all pools are. Only then is each class rebuilt regardless of the others.
-    #[must_use]
     pub fn are_classes_separate(&self) -> bool {
         self.pools.keys().all(|pool| self.classes_of(*pool).data.is_some())
     }
 
     /// Whether a device has this class. `None` includes all devices but those of the witness.
-    #[must_use]
     pub fn is_in_class(&self, device: DeviceId, class: Option<&Name>) -> bool {
         !self.is_on_witness(device) && (class.is_none() || self.class_of(device).as_ref() == class)
     }
 
     /// Whether the class and the zone of a device allow it positions of a pool.
-    #[must_use]
     pub fn is_eligible(&self, pool: PoolId, device: DeviceId) -> bool {
         let zones = self.zones_of(pool);
         self.is_in_class(device, self.classes_of(pool).data.as_ref())
@@ -166,32 +159,27 @@ impl MetaState {
     }
 
     /// Whether a device is in, and [eligible](Self::is_eligible). For that pool, all others count as out.
-    #[must_use]
     pub fn is_in_for(&self, pool: PoolId, device: DeviceId) -> bool {
         self.devices.get(&device).is_some_and(|record| record.state == DeviceState::In)
             && self.is_eligible(pool, device)
     }
 
     /// Whether two pools compete for space.
-    #[must_use]
     pub fn share_devices(&self, one: PoolId, other: PoolId) -> bool {
         self.classes_of(one).data.zip(self.classes_of(other).data).is_none_or(|(one, other)| one == other)
     }
 
     /// The pool that holds the index of this pool's volumes, if it has ever had a journal class.
-    #[must_use]
     pub fn index_pool(&self, pool: PoolId) -> Option<PoolId> {
         self.pool_classes().index_pools.get(&pool).copied()
     }
 
     /// The inverse of [`MetaState::index_pool`].
-    #[must_use]
     pub fn data_pool(&self, index_pool: PoolId) -> Option<PoolId> {
         self.pool_classes().index_pools.into_iter().find(|(_, index)| *index == index_pool).map(|(pool, _)| pool)
     }
 
     /// The pool whose settings apply to `pool`: the same, unless it is an index pool.
-    #[must_use]
     pub fn managing_pool<'a>(&'a self, pool: &'a Pool) -> &'a Pool {
         self.data_pool(pool.id).and_then(|owner| self.pools.get(&owner)).unwrap_or(pool)
     }

@@ -385,7 +385,6 @@ pub enum Command {
 
 impl Command {
     /// The feature version that introduced this command. A replica of an older release stops at it (docs/design/metadata.md#feature-versions).
-    #[must_use]
     pub fn version(&self) -> u16 {
         match self {
             Self::ShareVolume { .. } => SHARED_SINCE,
@@ -435,7 +434,6 @@ impl Command {
 
 /// What a command that was not refused has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Outcome {
     /// It is done; there is nothing to tell.
     Done,

@@ -80,7 +80,6 @@ pub struct RegisterClient {
 
 impl RegisterClient {
     /// Registers kept by `consensus`.
-    #[must_use]
     pub fn new(consensus: Arc<dyn Consensus>) -> Self {
         Self { consensus, before: Vec::new(), after: Vec::new() }
     }

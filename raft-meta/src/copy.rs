@@ -27,7 +27,6 @@ pub struct Position {
 
 impl Position {
     /// The position of what a replica has applied.
-    #[must_use]
     pub fn of(machine: &Machine) -> Self {
         Self { recoveries: machine.state.recoveries(), term: machine.term, index: machine.index }
     }
@@ -102,7 +101,6 @@ pub(crate) fn restore_secrets(state: &mut MetaState, replica: &MetaState) {
 }
 
 /// Encodes a base: the state without its secrets. Notification targets keep their names, so that their loss can be reported.
-#[must_use]
 pub fn encode_base(state: &MetaState, position: Position) -> Vec<u8> {
     let mut public = state.clone();
     public.hosts.tokens.clear();

@@ -106,7 +106,6 @@ impl Creation {
     }
 
     /// Whether [`Creation::first_step`] is all that it needs.
-    #[must_use]
     pub fn is_one_step(&self) -> bool {
         self.options.is_empty()
             && match &self.object {
@@ -117,7 +116,6 @@ impl Creation {
     }
 
     /// The command that creates the object. Older hosts support it too.
-    #[must_use]
     pub fn first_step(&self) -> Command {
         let name = self.name.clone();
         match self.object.clone() {
@@ -145,7 +143,6 @@ impl Creation {
     }
 
     /// The commands that apply the settings, given the state and the outcome after the first step.
-    #[must_use]
     pub fn further_steps(&self, state: &MetaState, created: &Outcome) -> Vec<Command> {
         let target = match *created {
             Outcome::Volume(volume) => Target::Volume(volume),

@@ -94,7 +94,6 @@ pub struct Verdict {
 
 /// Why a state should change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Reason {
     /// No beat of any kind.
     Silent(Duration),
@@ -130,7 +129,6 @@ impl fmt::Display for Reason {
 
 impl Reason {
     /// The reason for which a node is down. The metadata stores it as text, so these texts are a format.
-    #[must_use]
     pub fn of_down(stored: &str) -> Option<Self> {
         let numbers: Vec<u64> = stored.split(' ').filter_map(|word| word.parse().ok()).collect();
         let candidates = match numbers[..] {
@@ -350,7 +348,6 @@ pub struct Detector {
 
 impl Detector {
     /// A leader begins: it has heard nobody yet, and everybody has the full time.
-    #[must_use]
     pub fn new(options: Options, now: Moment) -> Self {
         Self { options, now, decided_at: now, former: None, nodes: BTreeMap::new() }
     }
@@ -423,7 +420,6 @@ impl Detector {
 
     /// When [`Self::decide`] can have something new though nothing is heard and the metadata stays as it is: after the time it was
     /// asked last. A time that has passed meanwhile is due still.
-    #[must_use]
     pub fn next_at(&self) -> Option<Moment> {
         let options = &self.options;
         let times = self.nodes.values().flat_map(|watch| {
@@ -439,7 +435,6 @@ impl Detector {
     }
 
     /// The nodes of which two processes spoke in turn of late: somebody copied a node's directory.
-    #[must_use]
     pub fn clones(&self) -> Vec<NodeId> {
         let is_recent = |at: Moment| self.now.since(at) <= CLONES_WITHIN;
         self.nodes.iter().filter(|(_, watch)| watch.cloned_at.is_some_and(is_recent)).map(|(&node, _)| node).collect()

@@ -18,13 +18,11 @@ pub const STAMP_ERA: u64 = 1 << 32;
 const ERAS_SKIPPED: u64 = 1024;
 
 /// The stamp with which a disk starts on another node.
-#[must_use]
 pub fn next_era(stamp: u64) -> u64 {
     (stamp / STAMP_ERA + 1).saturating_mul(STAMP_ERA)
 }
 
 /// The stamp that makes every earlier disk of a device an older copy.
-#[must_use]
 pub fn superseding_stamp(stamp: u64) -> u64 {
     (stamp / STAMP_ERA + ERAS_SKIPPED).saturating_mul(STAMP_ERA)
 }
@@ -68,20 +66,17 @@ pub enum DiskCommand {
 
 impl MetaState {
     /// The stamp that a disk must have reached to be this device.
-    #[must_use]
     pub fn witnessed_stamp(&self, device: DeviceId) -> u64 {
         self.safeguards.stamps.get(&device).copied().unwrap_or(0)
     }
 
     /// Changes whenever the content of a device may have changed without any owner of a volume noticing.
-    #[must_use]
     pub fn device_era(&self, device: DeviceId) -> u64 {
         self.witnessed_stamp(device) / STAMP_ERA
     }
 
     /// The most positions of one placement group that share a failure domain with an earlier position. The pool survives the
     /// loss of that many domains fewer. Zero unless a disk has moved to another host.
-    #[must_use]
     pub fn shared_positions(&self, pool: &Pool) -> usize {
         let mut numbers = BTreeMap::new();
         let mut domains = BTreeMap::new();

@@ -37,7 +37,6 @@ impl Record for MissingKey {
 
 impl MissingKey {
     /// The name of a node's record; `None` is the process of `xsan dev`.
-    #[must_use]
     pub fn name(node: Option<NodeId>) -> String {
         node.map_or_else(String::new, |node| node.0.to_string())
     }
@@ -45,31 +44,26 @@ impl MissingKey {
 
 impl MetaState {
     /// Whether all new data of a volume must be encrypted. Once true, it stays true.
-    #[must_use]
     pub fn encrypts(&self, volume: VolumeId) -> bool {
         self.flag(Target::Volume(volume), ENCRYPT)
     }
 
     /// The mark of a volume; `None` if it is not encrypted, or always was.
-    #[must_use]
     pub fn conversion(&self, volume: VolumeId) -> Option<Conversion> {
         self.record(Some(volume), "").unwrap_or(Some(Conversion::Running))
     }
 
     /// Whether an encrypted volume may still have plain data.
-    #[must_use]
     pub fn is_converting(&self, volume: VolumeId) -> bool {
         self.conversion(volume) == Some(Conversion::Running)
     }
 
     /// A parent of a clone that may have plain data.
-    #[must_use]
     pub fn plain_parent(&self, clone: VolumeId) -> Option<VolumeId> {
         self.parents_of(clone).find(|parent| !self.encrypts(*parent) || self.is_converting(*parent))
     }
 
     /// Why a node cannot serve encrypted volumes, if it has reported that.
-    #[must_use]
     pub fn missing_key(&self, node: Option<NodeId>) -> Option<String> {
         match self.record(None, &MissingKey::name(node)) {
             Ok(record) => record.map(|MissingKey(reason)| reason),

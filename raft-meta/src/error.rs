@@ -7,7 +7,6 @@ use xsan_types::{ClusterId, DeviceId, ErrorKind, NodeId, PoolId, RegisterError, 
 
 /// Why a command changed nothing, or nobody knows yet whether it did.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum MetaError {
     /// The name is taken by another thing of the same kind.
     #[error("the name is already in use")]
@@ -197,7 +196,6 @@ pub enum MetaError {
 
 impl MetaError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::NameTaken
@@ -257,7 +255,6 @@ impl MetaError {
 
 /// Why stored metadata cannot be opened.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum FormatError {
     /// There is no metadata here: no snapshot.
     #[error("no metadata found")]
@@ -332,7 +329,6 @@ pub enum FormatError {
 
 impl FormatError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Absent => ErrorKind::NotFound,

@@ -25,14 +25,12 @@ pub const ADDRESS_PREFIX: &str = "tcp/";
 pub const LOCAL_PREFIX: &str = "unix/";
 
 /// Whether a [fence](ClientId::fence) also concerns new clients, because they can have the same identity as the old one.
-#[must_use]
 pub fn is_lasting(fence: &str) -> bool {
     let identity = fence.trim_start_matches(ClientId::READER_PREFIX);
     [ClientId::CERTIFICATE_PREFIX, ADDRESS_PREFIX, LOCAL_PREFIX].iter().any(|prefix| identity.starts_with(prefix))
 }
 
 /// How commands name the client of a fence: by its certificate, its IP address, or else its identity.
-#[must_use]
 pub fn client_name(fence: &str) -> &str {
     let identity = fence.trim_start_matches(ClientId::READER_PREFIX);
     identity.strip_prefix(ClientId::CERTIFICATE_PREFIX).or(identity.strip_prefix(ADDRESS_PREFIX)).unwrap_or(identity)
@@ -56,7 +54,6 @@ impl Fenced {
     }
 
     /// Whether a client was fenced since the list was `earlier`.
-    #[must_use]
     pub fn has_additions_since(&self, earlier: &Self) -> bool {
         let mut earlier = earlier.0.iter();
         !self.0.iter().all(|fence| earlier.any(|known| known == fence))
@@ -167,7 +164,6 @@ impl Transaction {
 
 impl MetaState {
     /// Whether every host would enforce the fence of a client.
-    #[must_use]
     pub fn can_fence(&self, client: &ClientId) -> bool {
         self.version()
             >= match client.fence() {
@@ -179,7 +175,6 @@ impl MetaState {
     }
 
     /// Whether a client is fenced from a volume or from its name. A record that cannot be decoded fences every client.
-    #[must_use]
     pub fn is_fenced(&self, volume: VolumeId, client: &ClientId) -> bool {
         let fence = client.fence();
         Fenced::of(self, volume).map_or(true, |Fenced(listed)| listed.contains(&fence))
@@ -188,7 +183,6 @@ impl MetaState {
     }
 
     /// Whether a client knows another volume by the name that this one has.
-    #[must_use]
     pub fn is_fenced_from_name(&self, volume: VolumeId, client: &ClientId) -> bool {
         self.volumes.get(&volume).is_some_and(|it| self.has_single(None, it.name.as_str(), client.identity()))
     }

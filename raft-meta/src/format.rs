@@ -153,7 +153,6 @@ pub(crate) fn seal(bytes: &mut [u8], crc_at: usize) {
 }
 
 /// A command in its envelope.
-#[must_use]
 pub fn encode_command(command: &Command) -> Vec<u8> {
     let mut bytes = COMMAND_VERSION.to_le_bytes().to_vec();
     postcard::to_extend(command, &mut bytes).expect("every command can be encoded");
@@ -161,7 +160,6 @@ pub fn encode_command(command: &Command) -> Vec<u8> {
 }
 
 /// Checksum of a command's content: tells a repeat from another command under the same token.
-#[must_use]
 pub fn command_digest(command: &Command) -> Crc32c {
     crc32c(&encode_command(command))
 }
@@ -211,7 +209,6 @@ pub(crate) fn read_header(bytes: &[u8], file: &'static str, magic: [u8; 8], newe
 }
 
 /// An empty log: its header.
-#[must_use]
 pub fn encode_log_header(cluster: ClusterId) -> Vec<u8> {
     let mut bytes = file_header(LOG_MAGIC, LOG_VERSION, cluster);
     seal(&mut bytes, CRC_AT);
@@ -234,7 +231,6 @@ pub fn decode_log_header(bytes: &[u8]) -> Result<ClusterId, FormatError> {
 ///
 /// # Panics
 /// If the batch is larger than a frame may be: the writer closes it before.
-#[must_use]
 pub fn encode_frame(first_index: u64, envelopes: &[Vec<u8>]) -> Vec<u8> {
     let payload: usize = envelopes.iter().map(|envelope| ENTRY_HEADER_BYTES + envelope.len()).sum();
     assert!(payload <= FRAME_PAYLOAD_MAX, "a batch of {payload} bytes");
@@ -268,14 +264,12 @@ pub struct Frame<'a> {
 
 impl Frame<'_> {
     /// Number of the command after its last.
-    #[must_use]
     pub fn next_index(&self) -> u64 {
         self.first_index.saturating_add(self.envelopes.len() as u64)
     }
 }
 
 /// The frame at `offset`, if a whole and verified one stands there.
-#[must_use]
 pub fn frame_at(log: &[u8], offset: usize) -> Option<Frame<'_>> {
     let rest = log.get(offset..)?;
     if array_at::<4>(rest, 0)? != FRAME_MARKER {
@@ -303,7 +297,6 @@ pub fn frame_at(log: &[u8], offset: usize) -> Option<Frame<'_>> {
 }
 
 /// The next verified frame at or after `from`: how a reader goes on behind damage.
-#[must_use]
 pub fn next_frame(log: &[u8], from: usize) -> Option<Frame<'_>> {
     let markers = log.get(from..)?.windows(FRAME_MARKER.len()).enumerate();
     markers.filter(|(_, window)| *window == FRAME_MARKER).find_map(|(at, _)| frame_at(log, from + at))
@@ -350,7 +343,6 @@ pub fn decode_log(log: &[u8]) -> Result<Log<'_>, FormatError> {
 }
 
 /// The state after command `last_index`.
-#[must_use]
 pub fn encode_snapshot(state: &MetaState, last_index: u64) -> Vec<u8> {
     let mut bytes = file_header(SNAPSHOT_MAGIC, state.version().min(SNAPSHOT_VERSION), state.cluster);
     bytes.extend_from_slice(&last_index.to_le_bytes());

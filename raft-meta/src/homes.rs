@@ -51,7 +51,6 @@ impl MetaState {
     }
 
     /// Pools in which a clone reads data of others, other than its own.
-    #[must_use]
     pub fn pools_read_by(&self, clone: &Volume) -> BTreeSet<PoolId> {
         let parents = self.origins.get(&clone.id).into_iter().flatten().filter_map(|pin| self.volume(pin.volume));
         parents

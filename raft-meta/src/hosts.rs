@@ -255,13 +255,11 @@ impl MetaState {
     }
 
     /// The number of a new token, which records whether the first pool ends it.
-    #[must_use]
     pub fn new_token_number(&self, random: u64) -> u64 {
         if self.has_had_pool() { random } else { (FOUNDING_TOKEN << 32) | (random >> 32) }
     }
 
     /// Whether the first pool has ended a token. The admitting host checks this, because replicas of 0.3.0 would not.
-    #[must_use]
     pub fn has_token_ended(&self, number: u64) -> bool {
         number >> 32 == FOUNDING_TOKEN && self.has_had_pool()
     }

@@ -61,7 +61,6 @@ impl From<IncompleteCommand> for Command {
 
 impl MetaState {
     /// The mark of a volume; `None` if the volume is complete.
-    #[must_use]
     pub fn incomplete(&self, volume: VolumeId) -> Option<&Incomplete> {
         self.incomplete.get(&volume)
     }

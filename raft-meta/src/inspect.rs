@@ -54,7 +54,6 @@ pub struct LogReport {
 }
 
 /// Decodes as much of a log as can be verified.
-#[must_use]
 pub fn inspect_log(bytes: &[u8]) -> LogReport {
     let header = format::decode_log_header(bytes);
     let mut items = Vec::new();
@@ -95,7 +94,6 @@ pub struct SnapshotReport {
 }
 
 /// Decodes a snapshot. It is one checksummed piece: damaged, nothing of it is shown.
-#[must_use]
 pub fn inspect_snapshot(bytes: &[u8]) -> SnapshotReport {
     SnapshotReport::new(format::decode_snapshot(bytes))
 }

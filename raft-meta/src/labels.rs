@@ -21,7 +21,6 @@ impl Record for Labels {
 
 impl Labels {
     /// The name of the record of a volume, or of its snapshot with this root.
-    #[must_use]
     pub fn name(root: Option<u64>) -> String {
         root.map_or_else(String::new, |root| root.to_string())
     }
@@ -29,7 +28,6 @@ impl Labels {
 
 impl MetaState {
     /// The labels of a volume, or of its snapshot with this root.
-    #[must_use]
     pub fn labels(&self, volume: VolumeId, root: Option<u64>) -> Labels {
         self.record(Some(volume), &Labels::name(root)).ok().flatten().unwrap_or_default()
     }

@@ -25,13 +25,11 @@ impl fmt::Display for OnFull {
 
 impl MetaState {
     /// What becomes of writes to a pool while it is full.
-    #[must_use]
     pub fn on_full(&self, pool: PoolId) -> OnFull {
         if self.flag(Target::Pool(pool), ON_FULL) { OnFull::Wait } else { OnFull::Error }
     }
 
     /// Most bytes of live data that a volume may have, if there is a limit.
-    #[must_use]
     pub fn quota(&self, volume: VolumeId) -> Option<u64> {
         self.option(Target::Volume(volume), QUOTA)
     }

@@ -33,7 +33,6 @@ pub struct SharedTable(#[serde(with = "shared")] pub(crate) Arc<PgTable>);
 
 impl MetaState {
     /// The holders of a moving pool besides its targets, the origins last. A position may have the same device in several tables.
-    #[must_use]
     pub fn tables_before<'a>(&'a self, pool: &'a Pool) -> Vec<&'a PgTable> {
         if pool.next.is_none() {
             return Vec::new();
@@ -48,25 +47,21 @@ impl MetaState {
     }
 
     /// Whether a pool may have data on a device.
-    #[must_use]
     pub fn is_on(&self, pool: &Pool, device: DeviceId) -> bool {
         self.tables_of(pool).any(|table| table.holds(device))
     }
 
     /// Whether any pool may have data on a device.
-    #[must_use]
     pub fn is_placed(&self, device: DeviceId) -> bool {
         self.pools.values().any(|pool| self.is_on(pool, device))
     }
 
     /// Whether a device may hold the only copy of something, and so cannot be removed.
-    #[must_use]
     pub fn is_in_use(&self, device: DeviceId) -> bool {
         self.is_placed(device) || self.journals_on(device).next().is_some()
     }
 
     /// The holders of positions with another target that are not emptied yet.
-    #[must_use]
     pub fn devices_to_empty(&self, pool: &Pool) -> BTreeSet<DeviceId> {
         let Some(next) = &pool.next else { return BTreeSet::new() };
         let mut left = BTreeSet::new();
@@ -81,7 +76,6 @@ impl MetaState {
     }
 
     /// The targets of the positions that are leaving a device.
-    #[must_use]
     pub fn new_places_of(&self, pool: &Pool, device: DeviceId) -> BTreeSet<DeviceId> {
         let places = || pool.next.iter().flat_map(|next| next.positions.iter().flatten());
         let left = |table: &PgTable| {
@@ -95,7 +89,6 @@ impl MetaState {
     }
 
     /// The command that carries out `wanted` at the cluster's feature version; `None` if it would not change a running move.
-    #[must_use]
     pub fn rebalance_command(&self, wanted: Rebalance) -> Option<Command> {
         let pool = self.pools.get(&wanted.pool)?;
         if self.version < OPTIONS_SINCE {
@@ -132,7 +125,6 @@ impl MetaState {
     }
 
     /// The devices that were given up, and whose positions in a pool have no other target yet.
-    #[must_use]
     pub fn lost_targets(&self, pool: &Pool) -> BTreeSet<DeviceId> {
         pool.places().positions.iter().flatten().flatten().copied().filter(|device| self.is_given_up(*device)).collect()
     }

@@ -15,7 +15,6 @@ pub struct Name(String);
 
 /// A text that is no name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum NameError {
     /// Empty or too long.
     #[error("a name must have 1 to {NAME_BYTES_MAX} characters")]
@@ -30,7 +29,6 @@ pub enum NameError {
 
 impl Name {
     /// The text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -85,7 +85,6 @@ impl MetaState {
     }
 
     /// The admission counter of a volume.
-    #[must_use]
     pub fn admissions(&self, volume: VolumeId) -> u64 {
         self.admissions_of(volume).counter
     }
@@ -102,14 +101,12 @@ impl MetaState {
     }
 
     /// Whether `client` has opened a volume as the destination of a migration from `source`.
-    #[must_use]
     pub fn is_destination(&self, volume: VolumeId, client: &ClientId, source: &ClientId) -> bool {
         let admitted = self.admissions_of(volume).clients;
         admitted.get(client).is_some_and(|it| it.is_destination_of(admitted.get(source)))
     }
 
     /// The clients that lose a volume when `writer` writes to it, unless they are connected to its owner.
-    #[must_use]
     pub fn former_writers(&self, volume: VolumeId, writer: &ClientId, is_migrating: bool) -> Vec<&ClientId> {
         let admitted = self.admissions_of(volume).clients;
         let since = |client: &ClientId| self.attachments.get(&volume)?.get(client).map(|it| it.since_millis);
@@ -127,7 +124,6 @@ impl MetaState {
     }
 
     /// Whether a volume meets the conditions of [`OwnershipCommand::Expect`].
-    #[must_use]
     pub fn is_as_expected(&self, volume: VolumeId, admissions: u64, is_unused: bool) -> bool {
         self.admissions_of(volume).counter == admissions && !(is_unused && self.clients_of(volume).next().is_some())
     }

@@ -151,25 +151,21 @@ impl MetaState {
     }
 
     /// The pool that its own policy has a volume in. (That of a pool says nothing about it: its volumes are there.)
-    #[must_use]
     pub fn pool_of_policy(&self, volume: VolumeId) -> Option<PoolId> {
         self.pool_selected_by(self.policies.of_volumes.get(&volume)?.as_str())
     }
 
     /// The pool that a policy selects.
-    #[must_use]
     pub fn pool_selected_by(&self, policy: &str) -> Option<PoolId> {
         Some(PoolId(u32::try_from(*self.policies.named.get(policy)?.get(&Term::Pool)?).ok()?))
     }
 
     /// Whether its policy has a volume's segments compressed.
-    #[must_use]
     pub fn compresses(&self, volume: VolumeId) -> bool {
         self.policy_of(volume).is_some_and(|(_, terms)| terms.contains_key(&Term::Compress))
     }
 
     /// What has to be done so that all volumes are as their policies say.
-    #[must_use]
     pub fn policy_steps(&self) -> Vec<Command> {
         let mut steps = Vec::new();
         if !self.policies.named.values().any(|terms| terms.contains_key(&Term::Pool) || terms.contains_key(&Term::Ack))
@@ -191,7 +187,6 @@ impl MetaState {
     }
 
     /// The policy that a volume is held to, with its name.
-    #[must_use]
     pub fn policy_of(&self, volume: VolumeId) -> Option<(&Name, &Terms)> {
         let Policies { named, of_pools, of_volumes } = &self.policies;
         if named.is_empty() {

@@ -50,13 +50,11 @@ impl Quota {
 
 impl MetaState {
     /// The ID that the next volume will get.
-    #[must_use]
     pub fn next_volume_id(&self) -> VolumeId {
         self.next_volume
     }
 
     /// The volumes in the trash, by name.
-    #[must_use]
     pub fn trash_names(&self) -> &SharedMap<Name, VolumeId> {
         &self.trash_names
     }
@@ -70,7 +68,6 @@ impl MetaState {
     }
 
     /// The usage of the volumes whose names start with `prefix`.
-    #[must_use]
     pub fn usage(&self, prefix: &Name) -> Usage {
         self.volumes_with_prefix(prefix).fold(Usage::default(), |sum, volume| Usage {
             bytes: sum.bytes.saturating_add(self.counted_bytes(volume)),

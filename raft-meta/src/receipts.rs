@@ -67,7 +67,6 @@ impl Record for Number {
 
 impl NewReceipt {
     /// The name of its record.
-    #[must_use]
     pub fn name(&self) -> String {
         format!("{}/{}", self.caller, self.key)
     }

@@ -184,13 +184,11 @@ impl Transaction {
     }
 
     /// Whether it names no record.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Whether it names a record of `table`.
-    #[must_use]
     pub fn names(&self, table: Table) -> bool {
         self.0.iter().any(|write| write.key.table == table)
     }
@@ -200,7 +198,6 @@ impl Transaction {
     }
 
     /// The feature version that all hosts must support: that of the newest table that it names.
-    #[must_use]
     pub fn version(&self) -> u16 {
         self.0.iter().map(|write| write.key.table.since()).fold(RECORDS_SINCE, u16::max)
     }
@@ -227,7 +224,6 @@ impl From<Transaction> for Command {
 }
 
 /// The name of a record of the cluster that describes an object.
-#[must_use]
 pub fn name_of(target: &Target) -> String {
     match target {
         Target::Volume(volume) => format!("volume/{}", volume.0),
@@ -274,13 +270,11 @@ impl MetaState {
     }
 
     /// The bytes of all records of a volume.
-    #[must_use]
     pub fn record_bytes(&self, volume: VolumeId) -> usize {
         self.records_of(volume).map(|(key, value)| key.name.len() + value.len()).sum()
     }
 
     /// The name of the tenant that owns the volume or the client with this name (docs/design/security.md#tenants).
-    #[must_use]
     pub fn tenant_of<'a>(&self, name: &'a str) -> Option<&'a str> {
         let (tenant, _) = name.split_once('_')?;
         let key = RecordKey { volume: None, table: Table::Tenants, name: tenant.to_owned() };
@@ -288,14 +282,12 @@ impl MetaState {
     }
 
     /// Whether there is any tenant.
-    #[must_use]
     pub fn has_tenants(&self) -> bool {
         let first = RecordKey { volume: None, table: Table::Tenants, name: String::new() };
         self.records.range(first..).next().is_some_and(|(key, _)| key.volume.is_none() && key.table == Table::Tenants)
     }
 
     /// Whether no tenant was created or deleted since `before`.
-    #[must_use]
     pub fn same_tenants(&self, before: &Self) -> bool {
         let mut changed = self.changed_records(before).filter(|key| key.table == Table::Tenants);
         changed.all(|key| self.records.contains_key(key) == before.records.contains_key(key))

@@ -41,7 +41,6 @@ pub struct VolumeRegister {
 
 impl VolumeRegister {
     /// The register of a new volume of `size` bytes.
-    #[must_use]
     pub fn new(size: u64) -> Self {
         let register = Register {
             version: 0,
@@ -57,7 +56,6 @@ impl VolumeRegister {
 
     /// The register of a volume that begins with a pinned checkpoint of another one, and has that one's `size`. Its
     /// owners' generations follow on those that wrote the checkpoint, so that what they write is newer.
-    #[must_use]
     pub fn of_clone(size: u64, checkpoint: CheckpointRef) -> Self {
         let mut made = Self::new(size);
         made.register.generation = checkpoint.segment.generation;
@@ -74,7 +72,6 @@ impl VolumeRegister {
     }
 
     /// Whether the present generation had a set and gave it up (a clean hand-over): it serves no more.
-    #[must_use]
     pub fn is_handed_over(&self) -> bool {
         self.register.set.is_none()
             && self.newest_set.generation == self.register.generation
@@ -109,7 +106,6 @@ impl VolumeRegister {
     }
 
     /// The register.
-    #[must_use]
     pub fn get(&self) -> &Register {
         &self.register
     }
@@ -272,7 +268,6 @@ impl VolumeRegister {
 }
 
 /// Whether a volume may have this many bytes.
-#[must_use]
 pub fn size_is_allowed(bytes: u64) -> bool {
     bytes > 0 && bytes <= VOLUME_BYTES_MAX && bytes.is_multiple_of(BLOCK_BYTES)
 }

@@ -23,13 +23,11 @@ impl Record for Replicated {
 
 impl MetaState {
     /// The membership of a volume. A record that cannot be decoded counts as that of a replica.
-    #[must_use]
     pub fn replicated(&self, volume: VolumeId) -> Option<Replicated> {
         self.record(Some(volume), "").unwrap_or_else(|_| Some(Replicated { is_replica: true, ..Replicated::default() }))
     }
 
     /// See [`Replicated::is_replica`].
-    #[must_use]
     pub fn is_replica(&self, volume: VolumeId) -> bool {
         self.replicated(volume).is_some_and(|it| it.is_replica)
     }

@@ -12,7 +12,6 @@ use xsan_types::VolumeId;
 
 impl MetaState {
     /// Reads and writes a second that its policy reserves for a volume.
-    #[must_use]
     pub fn reservation(&self, volume: VolumeId) -> Option<u64> {
         self.policy_of(volume)?.1.get(&Term::MinIops).copied().filter(|iops| *iops > 0)
     }

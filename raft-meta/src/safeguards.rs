@@ -63,7 +63,6 @@ pub enum SafeguardCommand {
 
 impl MetaState {
     /// Why a volume may lack flushed writes; `None` if it is not suspect.
-    #[must_use]
     pub fn suspicion(&self, volume: VolumeId) -> Option<&str> {
         self.safeguards.suspects.get(&volume).map(String::as_str)
     }

@@ -35,7 +35,6 @@ pub enum NewSchedule {
 
 impl NewSchedule {
     /// The command that sets it and changes `records`, both or neither. Without records, older hosts know the command too.
-    #[must_use]
     pub fn with(self, records: Transaction) -> Command {
         if records.is_empty() { self.alone() } else { Command::SetSchedule { schedule: self, records } }
     }

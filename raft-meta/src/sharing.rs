@@ -87,19 +87,16 @@ pub type Iter<'a, K, V> = <&'a RedBlackTreeMapSync<K, V> as IntoIterator>::IntoI
 
 impl<K: Ord, V> SharedMap<K, V> {
     /// An empty map.
-    #[must_use]
     pub fn new() -> Self {
         Self::from_iter([])
     }
 
     /// The number of entries.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.entries.size()
     }
 
     /// Whether there are no entries.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -129,13 +126,11 @@ impl<K: Ord, V> SharedMap<K, V> {
     }
 
     /// The entry with the lowest key.
-    #[must_use]
     pub fn first_key_value(&self) -> Option<(&K, &V)> {
         self.entries.first()
     }
 
     /// The entry with the highest key.
-    #[must_use]
     pub fn last_key_value(&self) -> Option<(&K, &V)> {
         self.entries.last()
     }
@@ -226,7 +221,6 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 impl<K: Ord, V: PartialEq> SharedMap<K, V> {
     /// The keys whose values differ from those in `before`. If this map is a recent descendant of `before`, only the keys that
     /// were changed are visited; otherwise all are.
-    #[must_use]
     pub fn changed_keys<'a>(&'a self, before: &'a Self) -> BTreeSet<&'a K> {
         if self.entries.ptr_eq(&before.entries) {
             return BTreeSet::new();

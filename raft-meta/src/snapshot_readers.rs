@@ -37,7 +37,6 @@ impl SnapshotReader {
     }
 
     /// The change that creates its record, or deletes it if the client `has_closed` the connection; empty if none is due.
-    #[must_use]
     pub fn changes(&self, view: &MetaState, has_closed: bool) -> Transaction {
         let mut changes = Transaction::default();
         match (view.record::<Opened>(None, &self.key), has_closed) {
@@ -54,14 +53,12 @@ impl SnapshotReader {
 
 impl MetaState {
     /// `VOLUME@SNAPSHOT`.
-    #[must_use]
     pub fn snapshot_export(&self, PinId { volume, root }: PinId) -> Option<String> {
         let snapshot = self.pins.get(&volume)?.get(&root)?.snapshot.as_ref()?;
         Some(format!("{}@{}", self.volume(volume)?.name, snapshot.name))
     }
 
     /// The fence of a client of a snapshot, if it knows another snapshot by that name.
-    #[must_use]
     pub fn snapshot_fence(&self, volume: VolumeId, client: &ClientId) -> Option<String> {
         let snapshot = PinId { volume, root: client.snapshot()? };
         let mut readers = self.readers_from(format!("{}#", self.snapshot_export(snapshot)?));

@@ -140,7 +140,6 @@ pub enum SnapshotCommand {
 
 impl MetaState {
     /// The command that deletes a snapshot unless it is mapped. At older feature versions only the caller checks that.
-    #[must_use]
     pub fn delete_snapshot_command(&self, volume: VolumeId, name: Name, now_millis: u64) -> SnapshotCommand {
         match self.version >= crate::format::MAPPINGS_SINCE {
             true => SnapshotCommand::DeleteUnmapped { volume, name, now_millis },
@@ -161,7 +160,6 @@ impl MetaState {
     }
 
     /// The pinned checkpoint of a snapshot, and what is kept of it.
-    #[must_use]
     pub fn snapshot_named(&self, volume: VolumeId, name: &str) -> Option<(CheckpointRef, &PinRecord)> {
         let (root, record, _) = self.snapshots_of(volume).find(|(_, _, snapshot)| snapshot.name.as_str() == name)?;
         let pins = &self.volume(volume)?.register().pins;
@@ -174,26 +172,22 @@ impl MetaState {
     }
 
     /// Clones that read a volume's data.
-    #[must_use]
     pub fn readers_of(&self, volume: VolumeId) -> BTreeSet<VolumeId> {
         let bound = |number| (PinId { volume, root: number }, VolumeId(number));
         self.clones.range(bound(0)..=bound(u64::MAX)).map(|((_, clone), ())| *clone).collect()
     }
 
     /// When the last lock of a volume's snapshots ends, in milliseconds since 1970; 0: none was ever locked.
-    #[must_use]
     pub fn locked_until(&self, volume: VolumeId) -> u64 {
         self.snapshots_of(volume).map(|(_, _, snapshot)| snapshot.locked_until_millis).max().unwrap_or(0)
     }
 
     /// Whether the volume reads segments of others.
-    #[must_use]
     pub fn is_clone(&self, volume: VolumeId) -> bool {
         self.origins.contains_key(&volume)
     }
 
     /// Pins of a volume that nobody needs: its owner lets them go.
-    #[must_use]
     pub fn unneeded_pins(&self, volume: VolumeId) -> Vec<u64> {
         let pins = self.volume(volume).map_or(&[][..], |volume| &volume.register().pins);
         pins.iter().map(|pin| pin.segment.number).filter(|&root| !self.is_needed(PinId { volume, root })).collect()

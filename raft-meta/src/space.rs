@@ -6,7 +6,6 @@ use xsan_types::VolumeId;
 
 impl MetaState {
     /// The percentage of its size that a volume reserves: its own value, or else that of its policy. It is 0 in the trash.
-    #[must_use]
     pub fn space_reservation(&self, volume: VolumeId) -> u64 {
         let of_policy =
             || self.options.get(&(Target::Policy(self.policy_of(volume)?.0.clone()), POLICY_SPACE_RESERVATION));
@@ -26,7 +25,6 @@ impl MetaState {
     }
 
     /// Whether any volume or policy has a space reservation.
-    #[must_use]
     pub fn has_space_reservations(&self) -> bool {
         self.options
             .iter()

@@ -9,7 +9,6 @@ use xsan_types::DeviceId;
 
 impl MetaState {
     /// The number of placement groups that the next plan gives a pool, if that is more than it has.
-    #[must_use]
     pub fn split_count(&self, pool: &Pool) -> Option<u32> {
         let count = pool.table.shape().pg_count;
         let up = self.devices.values().filter(|device| {

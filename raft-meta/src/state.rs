@@ -136,7 +136,6 @@ pub struct Pool {
 
 impl Pool {
     /// The table by which positions have their places now.
-    #[must_use]
     pub fn places(&self) -> &PgTable {
         self.next.as_deref().unwrap_or(&self.table)
     }
@@ -159,19 +158,16 @@ pub struct Volume {
 
 impl Volume {
     /// The register (P2).
-    #[must_use]
     pub fn register(&self) -> &Register {
         self.register.get()
     }
 
     /// Whether it is deleted: only the tombstone is left.
-    #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.register().state == VolumeState::Deleted
     }
 
     /// What nodes need to know of the register to free what no longer counts.
-    #[must_use]
     pub fn register_view(&self) -> RegisterView {
         self.register.view(self.id)
     }
@@ -284,7 +280,6 @@ pub struct MetaState {
 
 impl MetaState {
     /// A cluster without anything. Ids start at 1: 0 never names a thing.
-    #[must_use]
     pub fn new(cluster: ClusterId, single_host: bool) -> Self {
         Self {
             cluster,
@@ -355,32 +350,27 @@ impl MetaState {
 
     /// The cluster's feature version: that of the newest command applied so far. Every host must support it. It never
     /// drops, because the log may still contain the command.
-    #[must_use]
     pub fn version(&self) -> u16 {
         self.version
     }
 
     /// A node that is not removed, by id.
-    #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.get(&id).filter(|node| node.state != NodeState::Removed)
     }
 
     /// A node that is not removed, by name.
-    #[must_use]
     pub fn node_named(&self, name: &str) -> Option<&Node> {
         self.nodes.values().find(|node| node.state != NodeState::Removed && node.name.as_str() == name)
     }
 
     /// A pool by name.
-    #[must_use]
     pub fn pool_named(&self, name: &str) -> Option<&Pool> {
         self.pools.values().find(|pool| pool.name.as_str() == name)
     }
 
     /// The pool named `default`, or else the oldest with redundancy, or else the oldest. Only a single node has a default pool
     /// without redundancy.
-    #[must_use]
     pub fn default_pool(&self) -> Option<&Pool> {
         let is_redundant = |pool: &&Pool| pool.scheme.tolerates() > 0;
         let pool = self.pool_named("default").or_else(|| self.pools.values().find(is_redundant));
@@ -388,7 +378,6 @@ impl MetaState {
     }
 
     /// A volume that is not deleted, by id. It may be in the trash.
-    #[must_use]
     pub fn volume(&self, id: VolumeId) -> Option<&Volume> {
         self.volumes.get(&id).filter(|volume| !volume.is_deleted())
     }
@@ -399,19 +388,16 @@ impl MetaState {
     }
 
     /// A volume that is neither deleted nor in the trash, by name.
-    #[must_use]
     pub fn volume_named(&self, name: &str) -> Option<&Volume> {
         self.volume_names.get(name).and_then(|id| self.volumes.get(id))
     }
 
     /// Whether several clients may write to a volume at a time: a cluster file system in the guests, or an application that sees to it.
-    #[must_use]
     pub fn is_shared(&self, volume: VolumeId) -> bool {
         self.flag(Target::Volume(volume), SHARED)
     }
 
     /// Whether nothing will ever be had of a device again: it was lost, or removed.
-    #[must_use]
     pub fn is_given_up(&self, device: DeviceId) -> bool {
         self.lost_devices.contains(&device) || self.removed_devices.contains(&device)
     }

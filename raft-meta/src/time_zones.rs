@@ -33,7 +33,6 @@ impl Record for ZoneName {
 
 impl MetaState {
     /// The name of a schedule's time zone.
-    #[must_use]
     pub fn time_zone(&self, schedule: ScheduleId) -> Option<String> {
         let (volume, key) = schedule.key();
         self.record::<ZoneName>(volume, &key).ok().flatten().map(|name| name.0)

@@ -56,19 +56,16 @@ impl Tombstones {
 
 impl MetaState {
     /// Whether a volume was deleted. An id that was never used is not deleted.
-    #[must_use]
     pub fn is_deleted(&self, id: VolumeId) -> bool {
         self.volumes.get(&id).map_or_else(|| self.tombstones.range_of(id).is_some(), |volume| volume.is_deleted())
     }
 
     /// Whether a volume exists or was deleted.
-    #[must_use]
     pub fn is_known(&self, id: VolumeId) -> bool {
         self.volumes.contains_key(&id) || self.is_deleted(id)
     }
 
     /// As [`crate::Volume::register_view`], for any volume that exists or was deleted.
-    #[must_use]
     pub fn register_view(&self, id: VolumeId) -> Option<RegisterView> {
         self.register_of(id).map(|register| register.view(id))
     }

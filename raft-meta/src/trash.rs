@@ -67,13 +67,11 @@ impl From<TrashCommand> for Command {
 
 impl MetaState {
     /// Whether a volume is in the trash.
-    #[must_use]
     pub fn is_trashed(&self, volume: VolumeId) -> bool {
         self.trash.contains_key(&volume)
     }
 
     /// A volume of the trash, by name.
-    #[must_use]
     pub fn trashed_named(&self, name: &str) -> Option<&Volume> {
         self.trash_names.get(name).and_then(|id| self.volumes.get(id))
     }

@@ -25,7 +25,6 @@ impl fmt::Display for UnprotectedWrites {
 
 impl MetaState {
     /// The setting of a pool.
-    #[must_use]
     pub fn unprotected_writes(&self, pool: PoolId) -> UnprotectedWrites {
         match self.flag(Target::Pool(pool), UNPROTECTED_WRITES) {
             true => UnprotectedWrites::Wait,

@@ -11,7 +11,6 @@ use xsan_types::{DeviceId, NodeId};
 
 /// Why a command that concerns the witness is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum WitnessError {
     /// Two witnesses could outvote both hosts.
     #[error("the cluster already has the witness {0}; if that has failed, add --replace")]
@@ -47,19 +46,16 @@ impl Record for Witness {
 
 impl MetaState {
     /// The witness, unless it was removed.
-    #[must_use]
     pub fn witness(&self) -> Option<&Node> {
         self.node(self.record::<Witness>(None, "").ok()??.0)
     }
 
     /// Whether a node is the witness.
-    #[must_use]
     pub fn is_witness(&self, node: NodeId) -> bool {
         self.witness().is_some_and(|witness| witness.id == node)
     }
 
     /// Whether a device belongs to the witness.
-    #[must_use]
     pub fn is_on_witness(&self, device: DeviceId) -> bool {
         self.witness().is_some_and(|witness| self.devices.get(&device).is_some_and(|it| it.node == witness.id))
     }

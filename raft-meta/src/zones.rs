@@ -23,20 +23,17 @@ fn record_name(pool: PoolId) -> String {
 
 impl MetaState {
     /// The zones that share the copies of a pool equally, in the order of its positions. Empty for other pools.
-    #[must_use]
     pub fn zones_of(&self, pool: PoolId) -> Vec<Name> {
         self.record::<PoolZones>(None, &record_name(pool)).ok().flatten().map_or_else(Vec::new, |zones| zones.0)
     }
 
     /// Which of these zones has the device.
-    #[must_use]
     pub fn zone_among(&self, zones: &[Name], device: DeviceId) -> Option<usize> {
         let own = self.node(self.devices.get(&device)?.node)?.zone.as_ref()?;
         zones.iter().position(|zone| zone == own)
     }
 
     /// The most positions of one placement group that are outside their zone. Zero unless a disk has moved to another zone.
-    #[must_use]
     pub fn misplaced_positions(&self, pool: &Pool) -> usize {
         let zones = self.zones_of(pool.id);
         let Some(copies) = pool.table.width.checked_div(zones.len()) else { return 0 };

@@ -32,7 +32,6 @@ pub struct Finding {
 impl Finding {
     /// Whether guests cannot use volumes because of it. They can without the hook, if their migrations are prepared by hand,
     /// and without the SELinux label, if a local policy grants the access.
-    #[must_use]
     pub fn is_blocking(&self) -> bool {
         !self.is_ready && !matches!(self.of, "hook" | "selinux")
     }
@@ -166,7 +165,6 @@ fn selinux_label(socket: &Path, label: Option<&str>) -> Finding {
 }
 
 /// The name, user ID and group ID that libvirt runs QEMU as. `None`: it runs as root, or there is no libvirt.
-#[must_use]
 pub fn qemu_user() -> Option<(&'static str, u32, u32)> {
     // Users that packages create are in this file.
     find_qemu_user(&std::fs::read_to_string("/etc/passwd").unwrap_or_default())

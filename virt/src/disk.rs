@@ -63,7 +63,6 @@ impl SectorSize {
     }
 
     /// Sets it in the element of an NBD disk.
-    #[must_use]
     pub fn apply(self, element: &str) -> String {
         if self == Self::Auto || !element.starts_with("<disk type='network'") {
             return element.to_owned();
@@ -86,7 +85,6 @@ impl SectorSize {
 }
 
 /// Assigns the element of an NBD disk to an I/O thread. libvirt refuses one that the guest does not have.
-#[must_use]
 pub fn on_io_thread(element: String, thread: Option<u32>) -> String {
     let Some(thread) = thread else { return element };
     element.replacen("<driver name='qemu'", &format!("<driver name='qemu' iothread='{thread}'"), 1)
@@ -187,7 +185,6 @@ fn disk(volume: &VolumeInfo, host: &str, target: &str, way: Way, read_only: bool
 }
 
 /// The vhost-user socket of a volume in a node's directory. It does not change when the volume is renamed.
-#[must_use]
 pub fn virtio_socket(dir: &Path, volume: VolumeId) -> PathBuf {
     dir.join(VIRTIO_FOLDER).join(volume.to_string())
 }

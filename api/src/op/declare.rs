@@ -12,7 +12,6 @@ macro_rules! operations {
 
         $(
             #[doc = $summary]
-            #[must_use]
             pub const fn $name() -> $crate::operation::Operation<operations!(@type $($query)?), operations!(@type $($body)?), $response> {
                 let plain = $crate::operation::Rule::new(stringify!($method), $path, Role::$role, $summary.trim_ascii_start());
                 $crate::operation::Operation { rule: plain$(.$rule($($value)?))*, types: std::marker::PhantomData }

@@ -18,7 +18,6 @@ pub enum ComplianceState {
 
 impl ComplianceState {
     /// Its name in text.
-    #[must_use]
     pub fn in_text(self) -> &'static str {
         match self {
             Self::Compliant => "compliant",
@@ -53,13 +52,11 @@ pub struct Compliance {
 
 impl Compliance {
     /// The compliance of all volumes, in the order of `status.volumes`.
-    #[must_use]
     pub fn of_all(status: &ClusterStatus, policies: &[PolicyInfo]) -> Vec<Self> {
         status.volumes.iter().map(|volume| Self::of(volume, status, policies)).collect()
     }
 
     /// The compliance of one volume.
-    #[must_use]
     pub fn of(volume: &VolumeInfo, status: &ClusterStatus, policies: &[PolicyInfo]) -> Self {
         let named = |name: &String| policies.iter().find(|policy| policy.name == *name);
         // A pool's policy says nothing about where its volumes are.

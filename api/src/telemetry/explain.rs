@@ -59,7 +59,6 @@ impl Explanation {
     }
 
     /// The parts of a write's latency, with their names.
-    #[must_use]
     pub fn write_parts(&self) -> [(&'static str, u64); 4] {
         [
             ("queued for the journal", self.queue_us),
@@ -170,7 +169,6 @@ fn devices(before: &ClusterStatus, after: &ClusterStatus) -> Vec<DeviceLatency> 
 
 impl Problem {
     /// Whether it keeps the clients of a volume from being served.
-    #[must_use]
     pub fn stops(&self, volume: &VolumeInfo) -> bool {
         match self.code {
             HealthCode::METADATA_SILENT | HealthCode::METADATA_DIVERGED => true,
@@ -248,7 +246,6 @@ fn findings(found: &Explanation, volume: &VolumeInfo) -> Vec<String> {
 }
 
 /// A latency for people: `250 µs`, `1.5 ms`, or `-` for 0.
-#[must_use]
 pub fn latency_in_words(micros: u64) -> String {
     match micros {
         0 => "-".to_owned(),

@@ -12,7 +12,6 @@ pub struct Commands {
 
 impl Commands {
     /// `key_file` is the path of the repository's key, if it has one.
-    #[must_use]
     pub fn new(place: &impl ToString, key_file: Option<&Path>) -> Self {
         let key_file = key_file.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
         Self { place: place.to_string(), key_file: key_file.map(|path| path.display().to_string()) }
@@ -28,7 +27,6 @@ impl Commands {
     }
 
     /// Lists the backups.
-    #[must_use]
     pub fn list(&self) -> String {
         self.with_key(command!("backup list {}", self.place)).to_string()
     }
@@ -40,37 +38,31 @@ impl Commands {
     }
 
     /// Deletes the data that no backup needs. The ID of a backup to delete may be appended.
-    #[must_use]
     pub fn prune(&self) -> String {
         self.with_key(command!("backup prune {}", self.place)).to_string()
     }
 
     /// Shows the locks. Options may be appended.
-    #[must_use]
     pub fn lock(&self) -> String {
         self.with_key(command!("backup lock {}", self.place)).to_string()
     }
 
     /// Backs up a volume.
-    #[must_use]
     pub fn create(&self, volume: &str) -> String {
         self.with_key(command!("backup create {} --to {}", volume, self.place)).to_string()
     }
 
     /// Restores the backup of a volume.
-    #[must_use]
     pub fn restore(&self, id: &str) -> String {
         self.with_key(command!("backup restore {} NEW-VOLUME --from {}", id, self.place)).to_string()
     }
 
     /// Restores the backup of a guest.
-    #[must_use]
     pub fn restore_guest(&self, id: &str) -> String {
         self.with_key(CommandLine::new("virt restore").argument(id).option("from", &self.place)).to_string()
     }
 
     /// Prints the definition in the backup of a guest.
-    #[must_use]
     pub fn definition(&self, id: &str) -> String {
         self.with_key(command!("backup definition {} --from {}", id, self.place)).to_string()
     }

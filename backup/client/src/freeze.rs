@@ -97,7 +97,6 @@ pub async fn try_thaw(domain: &str) -> Result<u32, Error> {
 }
 
 /// The command with which an administrator thaws a guest of this host.
-#[must_use]
 pub fn thaw_command(domain: &str) -> String {
     hypervisor::of_this_host().thaw_command(domain)
 }
@@ -125,7 +124,6 @@ pub struct Freezer {
 
 impl Freezer {
     /// `command` starts a process that calls [`hold`] for `domain`.
-    #[must_use]
     pub fn new(env: Env, domain: &str, command: std::process::Command) -> Self {
         let mut command = Command::from(command);
         // In its own process group, it and its `virsh` receive no signals from the terminal.
@@ -134,7 +132,6 @@ impl Freezer {
     }
 
     /// The holder is `xsan virt hold-frozen`, of the program that is running. It records the freeze in `node_dir`.
-    #[must_use]
     pub fn of_this_program(env: Env, domain: &str, node_dir: Option<PathBuf>) -> Self {
         // This path still works after an upgrade has replaced the program.
         let mut holder = std::process::Command::new("/proc/self/exe");

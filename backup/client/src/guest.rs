@@ -84,7 +84,6 @@ impl Guest {
     }
 
     /// What no backup of it can contain.
-    #[must_use]
     pub fn omissions(&self) -> Vec<String> {
         let disks = self.skipped.iter().map(|target| format!("disk {target} is not a volume of this cluster"));
         let omissions = Vec::from_iter(disks.chain(self.unsupported.iter().cloned()));
@@ -117,14 +116,12 @@ impl Guest {
     }
 
     /// Why some of its files are not in its backup.
-    #[must_use]
     pub fn file_fault(&self) -> Option<ApiError> {
         let text = format!("the backup of guest {} lacks {}", self.name, self.unread.join(", and "));
         (!self.unread.is_empty()).then(|| ApiError::new(Invalid, text, "check that file on the guest's host"))
     }
 
     /// What renaming or deleting a volume has done to a backup of `volumes`: a disk is missing, or has another one's data.
-    #[must_use]
     pub fn naming_fault(&self, volumes: &[VolumeId]) -> Option<ApiError> {
         // A volume that was replaced on purpose has left the schedule.
         let is_displaced =

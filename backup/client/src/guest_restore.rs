@@ -205,7 +205,6 @@ impl GuestRestore {
     }
 
     /// The command that defines the guest from a file.
-    #[must_use]
     pub fn define_command(&self, file: &std::path::Path) -> String {
         match self.host {
             OnHost::Libvirt { .. } => format!("virsh define {}", quote::shell(file)),

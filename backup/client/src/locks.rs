@@ -5,7 +5,6 @@ use xsan_api::text::{exact_duration, time_of};
 use xsan_backup::{LockMode, LockPolicy, LockSettings};
 
 /// `governance` or `compliance`.
-#[must_use]
 pub fn lock_mode(mode: LockMode) -> &'static str {
     match mode {
         LockMode::Governance => "governance",
@@ -14,7 +13,6 @@ pub fn lock_mode(mode: LockMode) -> &'static str {
 }
 
 /// For example `30 d in compliance mode`, or `off`.
-#[must_use]
 pub fn lock_policy(policy: Option<LockPolicy>) -> String {
     let describe = |it: LockPolicy| format!("{} in {} mode", exact_duration(it.seconds), lock_mode(it.mode));
     policy.map_or_else(|| "off".to_owned(), describe)
@@ -22,7 +20,6 @@ pub fn lock_policy(policy: Option<LockPolicy>) -> String {
 
 impl Store {
     /// What is wrong with these settings, as sentences with advice.
-    #[must_use]
     pub fn warnings_of(&self, settings: &LockSettings) -> Vec<String> {
         let (place, lock) = (&self.place, self.commands.lock());
         let reduced = settings.reduction.map(|reduction| {

@@ -27,7 +27,6 @@ impl Observer {
     }
 
     /// The callback for progress.
-    #[must_use]
     pub fn progress(&self) -> OnProgress {
         Arc::clone(&self.progress)
     }

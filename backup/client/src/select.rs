@@ -7,19 +7,16 @@ use xsan_backup::{Backup, BackupId, Fault, GuestBackup, GuestDisk, Guests, List,
 use xsan_types::ErrorKind::{Invalid, NotFound};
 
 /// The start of an ID, which is enough to name a backup.
-#[must_use]
 pub fn short_id(id: BackupId) -> String {
     id.to_string()[..8].to_owned()
 }
 
 /// The schedule that has created a backup. Its labels have the form `SERIES#ATTEMPT`.
-#[must_use]
 pub fn series(backup: &Backup) -> Option<&str> {
     backup.label.as_deref()?.split('#').next()
 }
 
 /// The name of that schedule. A series has the form `NAME-ID`.
-#[must_use]
 pub fn schedule_name(backup: &Backup) -> Option<&str> {
     Some(series(backup)?.rsplit_once('-')?.0)
 }
@@ -166,13 +163,11 @@ impl Catalog {
     }
 
     /// The backup of a guest's disk, unless it was deleted or is unreadable.
-    #[must_use]
     pub fn disk(&self, disk: &GuestDisk) -> Option<&Backup> {
         self.list.backups.iter().find(|backup| backup.id == disk.backup)
     }
 
     /// Whether all disks of a guest's backup exist, and none is known to be damaged.
-    #[must_use]
     pub fn is_intact(&self, guest: &GuestBackup) -> bool {
         guest.disks.iter().all(|disk| self.disk(disk).is_some() && !self.list.marked.contains_key(&disk.backup))
     }

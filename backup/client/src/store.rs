@@ -114,7 +114,6 @@ impl Location {
     }
 
     /// The objects at the place.
-    #[must_use]
     pub fn objects(&self) -> &Arc<dyn Objects> {
         &self.objects
     }
@@ -190,7 +189,6 @@ impl Store {
     }
 
     /// Whether it is read as of an earlier time.
-    #[must_use]
     pub fn is_read_only(&self) -> bool {
         split_time(&self.place).is_some()
     }
@@ -207,7 +205,6 @@ impl Store {
     }
 
     /// Adds the location and advice to an error of the repository.
-    #[must_use]
     pub fn error(&self, cause: &RepositoryError) -> Error {
         describe(&self.place, &self.commands, cause)
     }

@@ -42,7 +42,6 @@ impl fmt::Debug for UserKey {
 
 impl UserKey {
     /// Ends of lines behind it do not count, since editors add them. `None` if nothing is left.
-    #[must_use]
     pub fn new(bytes: &[u8]) -> Option<Self> {
         Some(Self(bytes.to_vec())).filter(|key| !key.secret().is_empty())
     }
@@ -54,7 +53,6 @@ impl UserKey {
     }
 
     /// Whether it has no text besides a byte order mark and white space.
-    #[must_use]
     pub fn is_blank(&self) -> bool {
         key_text::text(&self.0).is_some_and(|text| text.trim().is_empty())
     }

@@ -29,7 +29,6 @@ impl LockPolicy {
     pub const SECONDS: std::ops::RangeInclusive<u64> = DAY..=3653 * DAY;
 
     /// The seconds that are added to a renewal, so that the backups within them need none.
-    #[must_use]
     pub fn margin(self) -> u64 {
         (self.seconds / 3).min(30 * DAY)
     }

@@ -17,7 +17,6 @@ pub const VERSION: u16 = 1;
 
 /// Why bytes were not believed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Fault {
     /// Fewer bytes than there should be.
     #[error("the object is truncated")]

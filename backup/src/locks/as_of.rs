@@ -19,7 +19,6 @@ struct AsOf {
 }
 
 /// The objects of a repository as of `millis` since 1970, read-only.
-#[must_use]
 pub fn as_of(versions: Arc<dyn Versions>, millis: u64) -> Arc<dyn Objects> {
     let known =
         cache::new(8, 16 << 10, |all: &Vec<Version>| all.iter().map(|it| 2 * it.name.len() + it.id.len()).sum());

@@ -75,7 +75,6 @@ impl Report {
     pub const NUMBER_COLUMNS: [usize; 7] = [2, 3, 4, 5, 6, 7, 8];
 
     /// One row for each workload and kind of request.
-    #[must_use]
     pub fn rows(&self) -> Vec<Vec<String>> {
         let row = |workload: Workload, measured: &Measurement| {
             let (request, throughput) = match measured.request_bytes {

@@ -122,7 +122,6 @@ impl Bench {
     }
 
     /// Removes the progress line. Returns the results so far, and advice if volumes are left.
-    #[must_use]
     pub fn finish(self) -> (Report, Option<String>) {
         show("");
         (self.report, self.volumes.remainder())

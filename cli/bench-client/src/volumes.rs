@@ -148,7 +148,6 @@ pub struct Cleaned {
 
 impl Cleaned {
     /// A sentence for users.
-    #[must_use]
     pub fn summary(&self) -> String {
         let deleted = match self.deleted.len() {
             0 => "no volumes of killed benchmarks were deleted".to_owned(),

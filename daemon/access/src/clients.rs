@@ -21,7 +21,6 @@ pub(crate) fn find(view: &MetaState, name: &str) -> Result<Client, ClusterError>
 }
 
 /// The error for a client that does not exist.
-#[must_use]
 pub fn unknown(name: &str) -> ClusterError {
     refused(NotFound, format!("client {name:?} does not exist"), "see `xsan client list`")
 }

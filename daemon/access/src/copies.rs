@@ -45,27 +45,23 @@ pub struct Audience(Option<Vec<Grant>>);
 
 impl Audience {
     /// That of a volume of this cluster. A damaged record admits nobody.
-    #[must_use]
     pub fn of(view: &MetaState, volume: VolumeId) -> Self {
         Self(Grants::in_force(view, volume).map_or(Some(Vec::new()), |grants| grants.map(|grants| grants.0)))
     }
 
     /// That of a backup's volume, if the cluster still has it. Otherwise only `was_restricted` is known.
-    #[must_use]
     pub fn of_backup(view: &MetaState, volume: Option<VolumeId>, was_restricted: bool) -> Self {
         let volume = volume.filter(|volume| view.volume(*volume).is_some());
         volume.map_or_else(|| Self(was_restricted.then(Vec::new)), |volume| Self::of(view, volume))
     }
 
     /// That of a volume of another site, from its [`Audience::shown`]. A client stands for the one of the same name.
-    #[must_use]
     pub fn of_other_site(view: &MetaState, grants: Option<&[api::Grant]>) -> Self {
         let here = |it: &api::Grant| Some(Grant { grantee: resolve(view, &it.grantee).ok()?, read_only: it.read_only });
         Self(grants.map(|grants| grants.iter().filter_map(here).collect()))
     }
 
     /// The grants with the names of their clients; `None` if the volume is not restricted.
-    #[must_use]
     pub fn shown(self, view: &MetaState) -> Option<Vec<api::Grant>> {
         let (grants, names) = (self.0?, Names::of(view).ok());
         Some(grants.iter().filter_map(|grant| names.as_ref()?.show(grant)).collect())
@@ -91,7 +87,6 @@ impl Audience {
     }
 
     /// Whether `copy` is open to the shared sockets by default, although its original is restricted.
-    #[must_use]
     pub fn is_exceeded_by_default(&self, view: &MetaState, copy: VolumeId) -> bool {
         self.0.is_some() && Grants::in_force(view, copy) == Ok(None)
     }

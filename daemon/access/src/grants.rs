@@ -152,7 +152,6 @@ pub fn reset(view: &MetaState, changes: &mut Transaction, volume: &str) -> Resul
 }
 
 /// Whether a volume is restricted regardless of the cluster's default.
-#[must_use]
 pub fn has_grants(view: &MetaState, volume: VolumeId) -> bool {
     Grants::of(view, volume) != Ok(None)
 }

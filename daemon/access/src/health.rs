@@ -12,7 +12,6 @@ use xsan_cluster::Facts;
 use xsan_cluster::report::RefusedClient;
 
 /// The problems that need action.
-#[must_use]
 pub fn warnings<'a>(view: &MetaState, refused: impl IntoIterator<Item = &'a RefusedClient>) -> Vec<Problem> {
     let is_still_refused = |refused: &&RefusedClient| {
         let client = refused.client.as_ref().and_then(|name| clients::find(view, name).ok());
@@ -47,7 +46,6 @@ fn refusal(view: &MetaState, refused: &[&RefusedClient]) -> Option<Problem> {
 }
 
 /// These never change the exit code.
-#[must_use]
 pub fn notices(facts: &Facts) -> Vec<Problem> {
     open_ports(facts).into_iter().chain(invalid_clients(&facts.view)).chain(closed_replicas(&facts.view)).collect()
 }

@@ -14,7 +14,6 @@ pub struct Network {
 
 impl Network {
     /// Whether `address` belongs to it.
-    #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         first_address(address, self.prefix) == Some(self.address)
     }

@@ -51,13 +51,11 @@ impl Record for Tenant {
 
 impl Tenant {
     /// Its name.
-    #[must_use]
     pub fn name(&self) -> &str {
         self.quota.prefix.as_str().trim_end_matches('_')
     }
 
     /// Its limits and its usage.
-    #[must_use]
     pub fn describe(&self, view: &MetaState) -> TenantInfo {
         let (Quota { prefix, limit }, used) = (&self.quota, view.usage(&self.quota.prefix));
         TenantInfo {
@@ -80,7 +78,6 @@ impl Tenant {
     }
 
     /// What it owns, in words; `None` if that is nothing.
-    #[must_use]
     pub fn property(&self, view: &MetaState) -> Option<String> {
         let (volumes, clients) = (view.usage(&self.quota.prefix).volumes as usize, self.clients(view));
         (volumes + clients > 0)
@@ -142,13 +139,11 @@ pub fn find(view: &MetaState, name: &str) -> Result<Tenant, ClusterError> {
 }
 
 /// The error for a tenant that does not exist.
-#[must_use]
 pub fn unknown(name: &str) -> ClusterError {
     refused(NotFound, format!("tenant {name:?} does not exist"), "see `xsan tenant list`")
 }
 
 /// The name of the tenant that owns the volume or the client with this name.
-#[must_use]
 pub fn owner<'a>(view: &MetaState, name: &'a str) -> Option<&'a str> {
     view.tenant_of(name)
 }

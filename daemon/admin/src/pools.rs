@@ -255,7 +255,6 @@ pub(super) fn first_pool_command(view: &MetaState) -> String {
 }
 
 /// The recommended scheme for a number of failure domains.
-#[must_use]
 pub fn default_scheme(nodes: usize) -> Scheme {
     let scheme = match nodes {
         0 | 1 => Scheme::replica(1),

@@ -60,7 +60,6 @@ fn view(admin: &Admin) -> View {
 }
 
 /// What [`listen`] serves.
-#[must_use]
 pub fn site(admin: Admin) -> Site {
     let (env, cluster) = (admin.cluster.env().clone(), Arc::clone(&admin.cluster));
     Site::new(env.clone(), view(&admin), router(admin), xsan_console::router(env))
@@ -73,7 +72,6 @@ pub struct Connections(Router);
 
 impl Connections {
     /// Answers from `admin`.
-    #[must_use]
     pub fn new(admin: Admin) -> Self {
         Self(router(admin))
     }
@@ -85,7 +83,6 @@ impl Connections {
 }
 
 /// The OpenAPI document of the admin API.
-#[must_use]
 pub fn openapi() -> Value {
     xsan_https::openapi::document(&routes())
 }

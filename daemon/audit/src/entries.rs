@@ -99,7 +99,6 @@ fn matches(query: &AuditQuery, entry: &AuditEntry) -> bool {
 
 impl Entries {
     /// Increases whenever an entry is added.
-    #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -111,7 +110,6 @@ impl Entries {
     }
 
     /// The entry with this id.
-    #[must_use]
     pub fn get(&self, id: &str) -> Option<&AuditEntry> {
         self.by_class.values().find_map(|entries| entries.get(id)).map(|(_, entry)| entry)
     }
@@ -121,7 +119,6 @@ impl Entries {
     }
 
     /// Whether this version of an entry would be news.
-    #[must_use]
     pub fn lacks(&self, id: &str, has_result: bool) -> bool {
         self.get(id).is_none_or(|known| has_result && !is_final(known))
     }
@@ -156,26 +153,22 @@ impl Entries {
     }
 
     /// The entries that were added after `revision`.
-    #[must_use]
     pub fn since(&self, revision: u64) -> Vec<AuditEntry> {
         self.all().filter(|(added, _)| *added > revision).map(|(_, entry)| entry.clone()).collect()
     }
 
     /// The versions of all entries.
-    #[must_use]
     pub fn versions(&self) -> Vec<Version> {
         self.all().map(|(_, entry)| (entry.id.clone(), is_final(entry))).collect()
     }
 
     /// A checksum of [`Entries::versions`].
-    #[must_use]
     pub fn digest(&self) -> u64 {
         let of = |entry: &AuditEntry| u64::from(crc32c(entry.id.as_bytes()).0) << u32::from(is_final(entry));
         self.all().map(|(_, entry)| of(entry)).sum()
     }
 
     /// The ids of the entries that a peer with these versions lacks, and of those that only it has.
-    #[must_use]
     pub fn difference(&self, theirs: Vec<Version>) -> (Vec<String>, Vec<String>) {
         let theirs: BTreeMap<String, bool> = theirs.into_iter().collect();
         let they_lack = |entry: &&AuditEntry| theirs.get(&entry.id).is_none_or(|done| !done && is_final(entry));
@@ -184,7 +177,6 @@ impl Entries {
     }
 
     /// The newest entries that match.
-    #[must_use]
     pub fn page(&self, query: &AuditQuery) -> AuditPage {
         let mut found: Vec<_> = self.all().map(|(_, entry)| entry).filter(|entry| matches(query, entry)).collect();
         found.sort_by(|a, b| b.id.cmp(&a.id));

@@ -21,7 +21,6 @@ pub fn encode<T: Serialize>(values: &[T]) -> Vec<u8> {
 }
 
 /// The values of the intact lines, and the number of other lines.
-#[must_use]
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> (Vec<T>, usize) {
     let (mut values, mut damaged) = (Vec::new(), 0);
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {

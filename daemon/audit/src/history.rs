@@ -30,7 +30,6 @@ pub(crate) async fn save(env: &Env, events: &Events, file: &LogFile) {
 }
 
 /// The newest events that match.
-#[must_use]
 pub fn page(events: &Events, query: &EventQuery) -> EventPage {
     let matches = |event: &&Event| {
         let contains = |text: &String| event.subject.contains(text.as_str()) || event.message.contains(text.as_str());

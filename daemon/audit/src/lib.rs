@@ -49,7 +49,6 @@ impl Stored {
     }
 
     /// Empty logs that end with the process.
-    #[must_use]
     pub fn in_memory() -> Self {
         let directory: Arc<dyn Directory> = Arc::new(MemoryDirectory::new());
         Self {
@@ -73,7 +72,6 @@ pub struct Logs {
 
 impl Logs {
     /// Continues the stored logs.
-    #[must_use]
     pub fn new(member: &Member, stored: Stored) -> Self {
         let Stored { audit_file, entries, event_file, events } = stored;
         event_file.holds(*events.subscribe().borrow());

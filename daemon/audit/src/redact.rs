@@ -19,7 +19,6 @@ fn is_option(field: &str) -> bool {
 }
 
 /// Whether `text` contains a token, or a URL that may have credentials.
-#[must_use]
 pub fn has_secret(text: &str) -> bool {
     let is_token = |word: &str| {
         TOKEN_PREFIXES.iter().any(|prefix| word.find(prefix).is_some_and(|at| word.len() - at >= TOKEN_BYTES_MIN))
@@ -34,7 +33,6 @@ fn is_word(c: char) -> bool {
 
 /// A JSON body with the parameters of the query in a field `query`, and whether anything was withheld. It keeps the text of options
 /// and of the `audited` fields, unless that is a secret.
-#[must_use]
 pub fn parameters(body: &[u8], query: Vec<(String, String)>, audited: &str) -> (String, bool) {
     let mut fields = match serde_json::from_slice(body) {
         Ok(Value::Object(fields)) => fields,
@@ -54,7 +52,6 @@ pub fn parameters(body: &[u8], query: Vec<(String, String)>, audited: &str) -> (
 }
 
 /// Splits parameters among entries, after a comma if possible. There is at least one piece. Also returns whether all of the text fits.
-#[must_use]
 pub fn pieces(parameters: &str) -> (Vec<String>, bool) {
     let text = clean(parameters, PIECES_MAX * PIECE_BYTES_MAX);
     let (mut pieces, mut rest) = (Vec::new(), text.as_str());
@@ -98,7 +95,6 @@ fn reduce(value: &mut Value, is_listed: bool, audited: &str) -> bool {
 }
 
 /// One line of at most `bytes_max` bytes and an ellipsis, without tokens and control characters.
-#[must_use]
 pub fn clean(text: &str, bytes_max: usize) -> String {
     let mut cleaned = String::new();
     for part in text.split_inclusive(|c| !is_word(c)) {

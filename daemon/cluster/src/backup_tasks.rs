@@ -124,7 +124,6 @@ fn start_of(text: &str, bytes: usize) -> &str {
 }
 
 /// A message as it is stored: bounded, and on one line.
-#[must_use]
 pub fn message(text: &str) -> String {
     start_of(text, MESSAGE_BYTES_MAX).replace(char::is_control, " ")
 }
@@ -140,7 +139,6 @@ fn set<R: Record + PartialEq>(view: &MetaState, records: &mut Transaction, key: 
 
 impl Verification {
     /// That of the schedule with this ID; `None` if it is off.
-    #[must_use]
     pub fn of(view: &MetaState, schedule: u32) -> Option<Self> {
         view.record(None, &key(schedule, "verification")).ok()?
     }
@@ -161,7 +159,6 @@ impl Verification {
 
 impl AllowPlain {
     /// That of the schedule with this ID. Releases up to 0.3.0 wrote none.
-    #[must_use]
     pub fn of(view: &MetaState, schedule: u32) -> Option<Self> {
         view.record(None, &key(schedule, "plain")).unwrap_or(Some(Self(false)))
     }
@@ -174,7 +171,6 @@ impl AllowPlain {
 
 impl AllGuests {
     /// That of the schedule with this ID.
-    #[must_use]
     pub fn of(view: &MetaState, schedule: u32) -> Option<Self> {
         view.record(None, &key(schedule, "all")).ok()?
     }
@@ -192,7 +188,6 @@ impl AllGuests {
 
 impl GuestRun {
     /// A guest that has no backup yet.
-    #[must_use]
     pub fn new(name: &str, node: NodeId) -> Self {
         Self {
             name: name.to_owned(),
@@ -212,7 +207,6 @@ impl GuestRun {
     }
 
     /// Those of the schedule with this ID, by name.
-    #[must_use]
     pub fn all(view: &MetaState, schedule: u32) -> Vec<Self> {
         let prefix = Self::key(schedule, "");
         let records = view.records_from::<Self>(None, &prefix).take_while(|(name, _)| name.starts_with(&prefix));
@@ -234,7 +228,6 @@ impl GuestRun {
 }
 
 /// The volumes of a schedule, including those of all its guests.
-#[must_use]
 pub fn scheduled_volumes(view: &MetaState, schedule: &BackupSchedule) -> BTreeSet<VolumeId> {
     let of_guests = GuestRun::all(view, schedule.id).into_iter().flat_map(|run| run.volumes);
     schedule.settings.volumes.iter().copied().chain(of_guests).collect()

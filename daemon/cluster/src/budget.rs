@@ -40,13 +40,11 @@ impl Budget {
     }
 
     /// What certainly fits.
-    #[must_use]
     pub fn free_bytes(&self) -> u64 {
         self.limit_bytes.saturating_sub(self.most_bytes)
     }
 
     /// Whether a write fits that adds so many bytes.
-    #[must_use]
     pub fn fit(&self, bytes: u64) -> Fit {
         if self.free_bytes() > 0 && bytes <= self.share_bytes(1) {
             Fit::Fits
@@ -58,31 +56,26 @@ impl Budget {
     }
 
     /// What one of `hosts` may admit before it asks again. Together they exceed the limit by at most half of the margin.
-    #[must_use]
     pub fn share_bytes(&self, hosts: usize) -> u64 {
         self.free_bytes().saturating_add(self.margin_bytes() / 2) / hosts.max(1) as u64
     }
 
     /// What one of `hosts` may add by overwrites that compress less well, until a count [is within the margin](Self::is_within_margin).
-    #[must_use]
     pub fn expansion_bytes(&self, hosts: usize) -> u64 {
         self.margin_bytes() / 2 / hosts.max(1) as u64
     }
 
     /// Whether needed data certainly exceeds the limit by no more than the margin.
-    #[must_use]
     pub fn is_within_margin(&self) -> bool {
         self.most_bytes <= self.limit_bytes.saturating_add(self.margin_bytes())
     }
 
     /// For how long `hosts` cannot use up half of the free space.
-    #[must_use]
     pub fn lifetime(&self, hosts: usize) -> Duration {
         lifetime(self.free_bytes(), hosts)
     }
 
     /// The lower bound, in percent of the usable space.
-    #[must_use]
     pub fn least_percent(&self) -> u64 {
         self.least_bytes.saturating_mul(100).checked_div(crate::usage::without_overhead(self.limit_bytes)).unwrap_or(0)
     }
@@ -119,13 +112,11 @@ impl Allowance {
 
 impl Unsealed {
     /// For how long `hosts` cannot use up half of the free space.
-    #[must_use]
     pub fn lifetime(&self, hosts: usize) -> Duration {
         lifetime(self.free_bytes, hosts)
     }
 
     /// The allowance of a volume on one of `hosts`, if guests may have written so much since the count.
-    #[must_use]
     pub fn allowance(&self, written_bytes: u64, hosts: usize) -> Allowance {
         let least = self.reserve_bytes.min(self.free_bytes);
         let bytes = self.free_bytes.saturating_sub(written_bytes).max(least) / self.parts.max(1);

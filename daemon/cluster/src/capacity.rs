@@ -42,7 +42,6 @@ pub struct Room {
 
 impl Room {
     /// As far as it is known.
-    #[must_use]
     pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
         let mut devices = BTreeMap::new();
         let mut all_answer = true;
@@ -126,7 +125,6 @@ impl Room {
 }
 
 /// What fits, garbage included, before the devices of a pool that are not `offline` are full. It grows when only they get disks.
-#[must_use]
 pub fn online_bytes(view: &MetaState, known: &Known<'_>, pool: &Pool, offline: &BTreeSet<DeviceId>) -> u64 {
     let capacity = |id| known.device(id).map(|it| it.capacity).or_else(|| Some(view.devices.get(&id)?.capacity));
     let devices = pool.places().positions.iter().flatten().flatten().filter(|id| !view.is_given_up(**id));
@@ -172,7 +170,6 @@ pub struct Held {
 
 impl Held {
     /// As far as nodes say.
-    #[must_use]
     pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
         let mut held = Self::default();
         let own = view.volumes_in(pool.id);
@@ -190,7 +187,6 @@ impl Held {
     }
 
     /// Whether nothing in the bucket is needed by anybody.
-    #[must_use]
     pub fn is_nothing(&self) -> bool {
         self.bytes == 0 && self.unknown.is_empty()
     }

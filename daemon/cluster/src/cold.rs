@@ -20,7 +20,6 @@ impl Record for ColdLosses {
 
 impl ColdLosses {
     /// Those of a volume. An undecodable record counts as empty: the next scrub finds the losses again.
-    #[must_use]
     pub fn of(view: &MetaState, volume: VolumeId) -> Self {
         view.record(Some(volume), "").ok().flatten().unwrap_or_default()
     }
@@ -92,7 +91,6 @@ impl Record for ColdScrub {
 
 impl ColdScrub {
     /// The current state; `None` before the first tier was set.
-    #[must_use]
     pub fn of(view: &MetaState) -> Option<Self> {
         view.record(None, "").ok().flatten()
     }

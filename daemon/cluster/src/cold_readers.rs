@@ -28,14 +28,12 @@ impl Record for Unshared {
 
 impl Unshared {
     /// That of a pool's present tier.
-    #[must_use]
     pub fn of(view: &MetaState, pool: PoolId) -> Option<Self> {
         let place = &view.tiers.get(&pool)?.place;
         view.record::<Self>(None, &format!("{PREFIX}{}", pool.0)).ok()?.filter(|it| it.place == *place)
     }
 
     /// What follows from a check; `None` if no host has failed it.
-    #[must_use]
     pub fn judge(view: &MetaState, pool: &Pool, holders: Vec<NodeId>, failing: Vec<NodeId>) -> Option<Self> {
         let place = view.tiers.get(&pool.id).filter(|_| !failing.is_empty())?.place.clone();
         // A silent host may well read it, and an S3 server does not fail with the hosts that reach it.
@@ -63,7 +61,6 @@ impl Unshared {
 }
 
 /// The tier of a pool as hosts apply it: one that too few of them can read is recalled.
-#[must_use]
 pub fn tier_in_force(view: &MetaState, pool: PoolId) -> Option<Tier> {
     let mut tier = view.tiers.get(&pool)?.clone();
     if Unshared::of(view, pool).is_some_and(|it| it.is_recalled) {
@@ -73,7 +70,6 @@ pub fn tier_in_force(view: &MetaState, pool: PoolId) -> Option<Tier> {
 }
 
 /// What fails together with a node's access to the tier.
-#[must_use]
 pub fn domain_of(node: &Node, pool: &Pool) -> String {
     let level = if pool.failure_domain == FailureDomain::Device { FailureDomain::Node } else { pool.failure_domain };
     domain(node, DeviceId(0), level)
@@ -85,7 +81,6 @@ fn domains<'a>(nodes: impl Iterator<Item = &'a Node>, pool: &Pool) -> usize {
 
 /// The failure domains that must read an object before its shards are freed: one more than may fail, and at least two, as far
 /// as the cluster has them.
-#[must_use]
 pub fn domains_needed(view: &MetaState, pool: &Pool) -> usize {
     (pool.scheme.tolerates().max(1) + 1).min(domains(view.data_nodes(), pool))
 }

@@ -14,7 +14,6 @@ use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
 
 /// Why a command was not done. The text says what is wrong; [`ClusterError::next_step`] what to do.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ClusterError {
     /// No such volume.
     #[error("volume {0:?} does not exist")]
@@ -416,7 +415,6 @@ impl ClusterError {
     }
 
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::NoVolume(_) | Self::NoPool(_) | Self::NoNode(_) | Self::NoDevice(_) => ErrorKind::NotFound,
@@ -462,7 +460,6 @@ impl ClusterError {
     }
 
     /// The advice for a refused deletion, if it suggests another one. That keeps the flags that were `given`.
-    #[must_use]
     pub fn deletion_advice(&self, given: DeleteVolume, is_in_trash: bool) -> Option<String> {
         let (name, advice, DeleteVolume { force, with_snapshots, now }) = match self {
             Self::HasSnapshots { name, .. } => {
@@ -492,7 +489,6 @@ impl ClusterError {
     }
 
     /// What to do about it, for people.
-    #[must_use]
     pub fn next_step(&self) -> Option<String> {
         Some(match self {
             Self::NoVolume(_) => "see `xsan volume list`, or `xsan volume trash` for deleted volumes".into(),

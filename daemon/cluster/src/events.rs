@@ -26,7 +26,6 @@ impl Default for Events {
 
 impl Events {
     /// Continues a stored history. It skips events whose numbers do not increase.
-    #[must_use]
     pub fn restore(stored: Vec<Event>) -> Self {
         let (mut known, mut newest) = (VecDeque::new(), 0);
         for event in stored {
@@ -40,7 +39,6 @@ impl Events {
     }
 
     /// The number of the newest event, and its changes.
-    #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.newest.subscribe()
     }

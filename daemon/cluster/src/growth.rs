@@ -62,7 +62,6 @@ impl Growths {
     }
 
     /// Pools that fill, if this process still looks.
-    #[must_use]
     pub fn reported(&self, now: Moment) -> BTreeMap<PoolId, Growth> {
         let growth = |looks: &VecDeque<(Moment, u64)>| {
             let ((first, before), (last, taken)) = (looks.front()?, looks.back()?);

@@ -11,7 +11,6 @@ const DESCRIPTION_CHARS_MAX: usize = 1024;
 const TOTAL_BYTES_MAX: usize = 4096;
 
 /// Whether a key may contain it.
-#[must_use]
 pub fn is_label_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"._-/".contains(&byte)
 }

@@ -18,13 +18,11 @@ fn export_name(view: &MetaState, volume: VolumeId, root: Option<u64>) -> Option<
 }
 
 /// Describes the device of a volume, or of its snapshot with this root.
-#[must_use]
 pub fn description(view: &MetaState, volume: VolumeId, root: Option<u64>) -> String {
     format!("{DESCRIPTION_PREFIX}{:.NAME_BYTES_MAX$}", export_name(view, volume, root).unwrap_or_default())
 }
 
 /// Whether this is the attachment of a mapped device.
-#[must_use]
 pub fn is_device(attachment: &Attachment) -> bool {
     attachment.description.starts_with(DESCRIPTION_PREFIX)
 }
@@ -41,7 +39,6 @@ pub fn is_in_kernel(view: &MetaState, volume: VolumeId) -> bool {
 }
 
 /// The address from which a client has connected over TCP.
-#[must_use]
 pub fn remote_host(client: &ClientId) -> Option<&str> {
     let origin = client.key.trim_start_matches(READER_PREFIX).strip_prefix("tcp/")?;
     origin.split([ClientId::SNAPSHOT_SEPARATOR, ClientId::NUMBER_SEPARATOR, ',']).next()
@@ -59,14 +56,12 @@ fn device(view: &MetaState, volume: VolumeId, client: &ClientId, attachment: &At
 }
 
 /// The recorded devices of a volume and of its snapshots.
-#[must_use]
 pub fn devices(view: &MetaState, volume: VolumeId) -> Vec<MappedDevice> {
     let recorded = view.attachments.get(&volume).into_iter().flatten();
     recorded.filter_map(|(client, attachment)| device(view, volume, client, attachment)).collect()
 }
 
 /// A recorded device of the snapshot with this name, or of any snapshot of the volume.
-#[must_use]
 pub fn snapshot_device(view: &MetaState, volume: VolumeId, name: Option<&str>) -> Option<MappedDevice> {
     let is_wanted = |(_, snapshot): (&str, &str)| name.is_none_or(|name| name == snapshot);
     devices(view, volume).into_iter().find(|device| device.name.split_once('@').is_some_and(is_wanted))

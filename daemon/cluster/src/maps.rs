@@ -37,7 +37,6 @@ struct Situation {
 
 impl Maps {
     /// Starts without any device status.
-    #[must_use]
     pub fn new(peers: Arc<dyn Peers>) -> Self {
         let (statuses, absent, current, tracker, first_seen) = Default::default();
         Self { peers, statuses, absent, current, tracker, first_seen }
@@ -54,7 +53,6 @@ impl Maps {
     }
 
     /// Whether all nodes announce the changes of their devices (docs/design/hosts.md#reports). Otherwise they must be polled.
-    #[must_use]
     pub fn nodes_announce(&self, view: &MetaState) -> bool {
         self.peers.own().is_some() && view.version() >= SCALE_SINCE
     }
@@ -82,7 +80,6 @@ impl Maps {
     }
 
     /// The map of one pool.
-    #[must_use]
     pub fn pool_view(&self, view: &MetaState, pool: &raft_meta::Pool) -> Arc<PoolView> {
         let statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
         let absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
@@ -182,7 +179,6 @@ impl Maps {
     }
 
     /// Whether a node that answers does not serve all its devices.
-    #[must_use]
     pub fn lacks_devices(&self) -> bool {
         !self.absent.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
@@ -258,7 +254,6 @@ fn given_up(view: &MetaState, pool: &raft_meta::Pool) -> BTreeSet<(u32, usize)> 
 }
 
 /// Whether a node in this state is asked anything.
-#[must_use]
 pub fn answers(state: NodeState) -> bool {
     matches!(state, NodeState::Up | NodeState::Suspect | NodeState::Draining)
 }
@@ -277,7 +272,6 @@ pub fn domain(node: &Node, device: DeviceId, level: FailureDomain) -> String {
 }
 
 /// The holders of a moving pool besides its targets, without devices that are marked lost.
-#[must_use]
 pub fn places_before(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<DeviceId>>>> {
     let still_there = |device: &Option<DeviceId>| device.filter(|device| !view.is_given_up(*device));
     let group = |group: &Vec<Option<DeviceId>>| group.iter().map(still_there).collect();

@@ -52,31 +52,26 @@ pub struct Member {
 
 impl Member {
     /// The node that this process is; `None` if it runs all nodes.
-    #[must_use]
     pub fn own(&self) -> Option<NodeId> {
         self.peers.own()
     }
 
     /// Whether this process is the witness.
-    #[must_use]
     pub fn is_witness(&self) -> bool {
         self.own().is_some_and(|own| self.view().is_witness(own))
     }
 
     /// Whether this process runs `node`. Requests go only to the nodes that it does not run.
-    #[must_use]
     pub fn is(&self, node: NodeId) -> bool {
         self.own().is_none_or(|own| own == node)
     }
 
     /// Whether this process is the metadata leader.
-    #[must_use]
     pub fn leads(&self) -> bool {
         self.group.status().borrow().leader == Some(self.group.replica())
     }
 
     /// The metadata as this replica knows it, which may be stale.
-    #[must_use]
     pub fn view(&self) -> Arc<MetaState> {
         self.group.view()
     }
@@ -160,7 +155,6 @@ impl Member {
     }
 
     /// The error for a node that did not respond.
-    #[must_use]
     pub fn no_answer(&self, node: NodeId) -> ClusterError {
         let name = self.view().nodes.get(&node).map(|node| format!("node {}", node.name));
         ClusterError::NoAnswer(name.unwrap_or_else(|| node.to_string()))

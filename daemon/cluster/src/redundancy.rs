@@ -31,7 +31,6 @@ pub enum Condition {
 
 impl Condition {
     /// Whether it is known which devices lack parts of it, or that it is lost. Else nobody can say which losses it survives.
-    #[must_use]
     pub fn is_known(&self) -> bool {
         match self {
             Self::Blank | Self::Whole => true,
@@ -72,7 +71,6 @@ pub struct Known<'a> {
 
 impl<'a> Known<'a> {
     /// From the metadata and what nodes say that answer.
-    #[must_use]
     pub fn new(view: &'a MetaState, reports: impl IntoIterator<Item = &'a NodeReport>) -> Self {
         // While data moves it is where it was as well, and the end of the move is a new layout.
         let epoch = |pool: &Pool| if pool.next.is_none() { pool.map_epoch } else { Epoch::default() };
@@ -94,7 +92,6 @@ impl<'a> Known<'a> {
     }
 
     /// Whether the devices free no old data, however full they are (docs/design/history.md).
-    #[must_use]
     pub fn frees_nothing(&self) -> bool {
         self.has_unmet
     }
@@ -137,13 +134,11 @@ impl<'a> Known<'a> {
     }
 
     /// Whether a process serves it.
-    #[must_use]
     pub fn is_served(&self, volume: &Volume) -> bool {
         self.served.contains_key(&volume.id)
     }
 
     /// Whether it is served, and nothing was ever written to it. It then has a journal, but no shards.
-    #[must_use]
     pub fn is_unwritten(&self, volume: &Volume) -> bool {
         let has_no_data = |served: &&VolumeReport| {
             served.state == "serving"
@@ -154,25 +149,21 @@ impl<'a> Known<'a> {
     }
 
     /// Whether its last owner ended without handing it over.
-    #[must_use]
     pub fn lost_its_server(&self, volume: &Volume) -> bool {
         volume.register().set.is_some() && !self.is_served(volume)
     }
 
     /// Whether a part of it is lost.
-    #[must_use]
     pub fn is_lost(&self, volume: &Volume) -> bool {
         matches!(self.condition(volume), Condition::Closed(fault) if fault.is_lost)
     }
 
     /// Whether it is known to need a part that is lost.
-    #[must_use]
     pub fn has_confirmed_loss(&self, volume: &Volume) -> bool {
         matches!(self.condition(volume), Condition::Closed(fault) if fault.is_lost && !fault.is_unconfirmed)
     }
 
     /// Whether it is lost, and nothing more of it can be rebuilt.
-    #[must_use]
     pub fn is_beyond_repair(&self, volume: &Volume) -> bool {
         let Some(newest) = self.newest(volume).filter(|_| self.is_lost(volume)) else { return false };
         let was_opened = newest.space.is_some();
@@ -180,7 +171,6 @@ impl<'a> Known<'a> {
     }
 
     /// A volume that has lost data, and that this one is a clone of. A clone's owner does not check what it reads of others.
-    #[must_use]
     pub fn lost_origin(&self, clone: &Volume) -> Option<&'a Volume> {
         if !self.view.is_clone(clone.id) || self.space(clone).is_some_and(|space| space.borrowed_bytes == 0) {
             return None;
@@ -191,38 +181,32 @@ impl<'a> Known<'a> {
     }
 
     /// Devices with damaged shards of a volume that could not be repaired. A read, a rebuild or a scrub has found them.
-    #[must_use]
     pub fn damaged(&self, volume: &Volume) -> BTreeSet<DeviceId> {
         self.damaged.get(&volume.id).cloned().unwrap_or_default()
     }
 
     /// Devices that lacked parts of a volume by the newest finding, however old that is.
-    #[must_use]
     pub fn last_lacked(&self, volume: &Volume) -> BTreeSet<DeviceId> {
         self.newest(volume).map(|newest| newest.lacks.clone()).unwrap_or_default()
     }
 
     /// The finding that says which shards a volume lacks, if its condition is [`Condition::Lacks`].
-    #[must_use]
     pub fn finding(&self, volume: &Volume) -> Option<&'a Finding> {
         let own = || self.reported(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation);
         if self.is_served(volume) { own() } else { self.last_word(volume) }
     }
 
     /// Whether a device takes what is missing on it.
-    #[must_use]
     pub fn is_present(&self, device: DeviceId) -> bool {
         self.present.contains(&device)
     }
 
     /// A device, if its node answers.
-    #[must_use]
     pub fn device(&self, device: DeviceId) -> Option<&'a DeviceReport> {
         self.devices.get(&device).copied()
     }
 
     /// What a volume takes; `None`: nobody serves it, and its last owner ended without a word.
-    #[must_use]
     pub fn space(&self, volume: &Volume) -> Option<Space> {
         match self.served.get(&volume.id) {
             Some(served) => served.space,
@@ -232,7 +216,6 @@ impl<'a> Known<'a> {
     }
 
     /// Whether an idle volume has something that is to go to its pool's bucket, or to come back from there.
-    #[must_use]
     pub fn cools(&self, volume: &Volume, tier: &Tier, now_millis: u64) -> bool {
         let Some((word, space)) = self.last_word(volume).and_then(|word| Some((word, word.space?))) else {
             return false;
@@ -249,7 +232,6 @@ impl<'a> Known<'a> {
     }
 
     /// Whether an idle volume has data to move to its pool, or was moved and nobody has said so.
-    #[must_use]
     pub fn changes_pool(&self, volume: &Volume) -> bool {
         let space = self.last_word(volume).and_then(|word| word.space);
         let has_work = || is_blank(volume) || space.is_some_and(|space| !space.is_held_elsewhere(volume));
@@ -257,14 +239,12 @@ impl<'a> Known<'a> {
     }
 
     /// Whether an idle volume has plain data to encrypt, or has none left and nobody has recorded that.
-    #[must_use]
     pub fn needs_encryption(&self, volume: &Volume) -> bool {
         let word = || self.last_word(volume).and_then(|word| word.space?.plain);
         self.view.is_converting(volume.id) && word().is_none_or(|plain| !plain.is_held(self.view, volume))
     }
 
     /// Whether an idle volume had no space for stand-ins, and devices may have been added since.
-    #[must_use]
     pub fn may_gain_stand_ins(&self, volume: &Volume) -> bool {
         self.last_word(volume).is_some_and(|word| {
             let epoch = word.asked.map(|it| it.epoch).max(word.silent.as_ref().map(|it| it.epoch));
@@ -273,27 +253,23 @@ impl<'a> Known<'a> {
     }
 
     /// Whether an idle volume had no space for some stand-ins.
-    #[must_use]
     pub fn lacks_stand_ins(&self, volume: &Volume) -> bool {
         self.last_word(volume).is_some_and(|word| word.protection.unprotected > 0)
     }
 
     /// Whether an idle volume has garbage that an owner would reclaim.
-    #[must_use]
     pub fn needs_cleaning(&self, volume: &Volume) -> bool {
         let space = self.last_word(volume).filter(|word| word.fault.is_none()).and_then(|word| word.space);
         space.is_some_and(|space| space.needs_cleaning(self.view))
     }
 
     /// The space of all volumes of a pool; `None` if that of any is unknown.
-    #[must_use]
     pub fn pool_space(&self, pool: &Pool) -> Option<Space> {
         let volumes = self.view.live_volumes().filter(|volume| volume.pool == pool.id);
         volumes.map(|volume| self.space(volume)).sum()
     }
 
     /// What a volume needs of its pool. For the report of an older release, that is an estimate.
-    #[must_use]
     pub fn account(&self, volume: &Volume) -> Option<Account> {
         let space = self.space(volume)?;
         let mut account = space.account.unwrap_or_else(|| {
@@ -320,7 +296,6 @@ impl<'a> Known<'a> {
     }
 
     /// How a volume is.
-    #[must_use]
     pub fn condition(&self, volume: &Volume) -> Condition {
         if is_blank(volume) {
             return Condition::Blank;
@@ -410,7 +385,6 @@ impl<'a> Known<'a> {
     }
 
     /// Whether somebody has to take an idle volume over: only an owner finds and fills what is missing, leaves a journal, seals open rows.
-    #[must_use]
     pub fn needs_owner(&self, volume: &Volume) -> bool {
         let noted = || self.last_word(volume)?.noted_millis;
         let is_needed = || match self.condition(volume) {
@@ -435,7 +409,6 @@ pub fn lacks_nothing_at(new_places: &BTreeSet<DeviceId>, condition: &Condition) 
 }
 
 /// Most positions of one placement group that these devices have.
-#[must_use]
 pub fn most_of_a_group(pool: &Pool, devices: &BTreeSet<DeviceId>) -> usize {
     most_in(&pool.table, &pool.table, devices)
 }
@@ -449,7 +422,6 @@ fn most_in(one: &PgTable, other: &PgTable, devices: &BTreeSet<DeviceId>) -> usiz
 
 /// How many more losses an idle volume is likely to survive.
 /// This only orders work, so an outdated finding counts, too.
-#[must_use]
 pub fn likely_survives(view: &MetaState, known: &Known<'_>, volume: &Volume) -> usize {
     let Some(pool) = view.pools.get(&volume.pool) else { return 0 };
     let away = view.devices.keys().copied().filter(|device| !known.is_present(*device));

@@ -29,7 +29,6 @@ pub struct Demand {
 
 impl Reservations {
     /// Adds up the reservations of all volumes.
-    #[must_use]
     pub fn of(view: &MetaState) -> Self {
         let mut sums = BTreeMap::<PoolId, u64>::new();
         for volume in view.live_volumes() {
@@ -42,7 +41,6 @@ impl Reservations {
     }
 
     /// What the volumes of a pool reserve.
-    #[must_use]
     pub fn bytes(&self, pool: PoolId) -> u64 {
         self.0.get(&pool).copied().unwrap_or(0)
     }
@@ -75,7 +73,6 @@ impl Reservations {
     }
 
     /// The space that a pool lacks to keep the reservations that its volumes have not filled yet.
-    #[must_use]
     pub fn shortfall_bytes(&self, view: &MetaState, known: &Known<'_>, pool: &Pool, room: &Room, usage: &Usage) -> u64 {
         let Demand { needed_bytes, limit_bytes, .. } = self.demand(view, pool, room, usage);
         let excess = needed_bytes.saturating_sub(limit_bytes);
@@ -96,7 +93,6 @@ pub struct Increase {
 
 impl Increase {
     /// `None` if the change raises none. It is then allowed even in an overbooked pool.
-    #[must_use]
     pub fn between(before: &MetaState, after: &MetaState) -> Option<Self> {
         let (before, after) = (with_policies_applied(before), with_policies_applied(after));
         let (old, reservations) = (Reservations::of(&before), Reservations::of(&after));
@@ -111,7 +107,6 @@ impl Increase {
     }
 
     /// The metadata after the change.
-    #[must_use]
     pub fn after(&self) -> &MetaState {
         &self.after
     }

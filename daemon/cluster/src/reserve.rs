@@ -27,13 +27,11 @@ const OVERHEAD_DIVISOR: u64 = 8;
 const DRIFT_DIVISOR: u64 = 16;
 
 /// Up to how many bytes a rebuild or a drain may plan to fill a device.
-#[must_use]
 pub fn fill_limit(capacity: u64) -> u64 {
     room_bytes(capacity, 0) / 100 * FILL_PERCENT
 }
 
 /// Whether a pool has the option `rebuild-reserve`.
-#[must_use]
 pub fn is_enabled(view: &MetaState, pool: PoolId) -> bool {
     view.flag(Target::Pool(pool), REBUILD_RESERVE)
 }
@@ -107,7 +105,6 @@ pub struct RebuildSpace {
 
 impl RebuildSpace {
     /// `None` if no loss can be rebuilt, however empty the pool is.
-    #[must_use]
     pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Option<Self> {
         if pool.scheme.tolerates() == 0 {
             return None;
@@ -140,7 +137,6 @@ impl RebuildSpace {
     }
 
     /// What guests can use of it.
-    #[must_use]
     pub fn usable_bytes(&self) -> u64 {
         self.capacity_bytes / 100 * USABLE_PERCENT
     }
@@ -164,7 +160,6 @@ impl Record for Limit {
 
 impl Limit {
     /// The limit that is in force.
-    #[must_use]
     pub fn of(view: &MetaState, pool: PoolId) -> Option<Self> {
         // An unreadable record must not block guests. The leader replaces it.
         is_enabled(view, pool).then(|| view.record(None, &pool.0.to_string()).ok().flatten()).flatten()
@@ -172,7 +167,6 @@ impl Limit {
 
     /// How much new data one of `hosts` may admit until the record changes. Together they exceed the free space by at most half of
     /// the margin. The other half is for writes that the record does not count yet.
-    #[must_use]
     pub fn allowance(&self, hosts: usize) -> u64 {
         let margin = self.limit_bytes / USABLE_PERCENT * (100 - USABLE_PERCENT);
         let share = (self.free_bytes.saturating_add(margin / 2) / hosts.max(1) as u64).min(self.free_bytes);
@@ -180,7 +174,6 @@ impl Limit {
     }
 
     /// `bytes` as a percentage of the limit.
-    #[must_use]
     pub fn percent(&self, bytes: u64) -> u64 {
         bytes.saturating_mul(100).checked_div(self.limit_bytes).unwrap_or(100)
     }
@@ -217,7 +210,6 @@ impl Limit {
 }
 
 /// A pool with a reserve that a change of classes leaves nearly full, and fuller than it is.
-#[must_use]
 pub fn crowded_by<'a>(before: &'a MetaState, after: &MetaState, known: &Known<'_>) -> Option<&'a Pool> {
     let percent = |view: &MetaState, pool: &Pool| {
         let usable_bytes = RebuildSpace::of(view, known, pool)?.usable_bytes();
@@ -228,7 +220,6 @@ pub fn crowded_by<'a>(before: &'a MetaState, after: &MetaState, known: &Known<'_
 }
 
 /// The share of each device's capacity within which the cleaner keeps the data of a pool.
-#[must_use]
 pub fn fill_percent(view: &MetaState, pool: PoolId) -> u8 {
     let neighbors = view.pools.keys().filter(|other| is_enabled(view, **other) && view.share_devices(pool, **other));
     neighbors.filter_map(|pool| Limit::of(view, *pool)).map(|limit| limit.fill_percent).min().unwrap_or(100)
@@ -241,7 +232,6 @@ pub fn limits_in_use(view: &MetaState) -> impl Iterator<Item = (&Pool, Limit)> {
 }
 
 /// The `lost` devices, without those for which a reserve was kept and whose needed data still fits on the remaining disks.
-#[must_use]
 pub fn uncovered(view: &MetaState, known: &Known<'_>, lost: &BTreeSet<DeviceId>) -> BTreeSet<DeviceId> {
     let mut left = lost.clone();
     for (pool, limit) in limits_in_use(view) {
@@ -253,7 +243,6 @@ pub fn uncovered(view: &MetaState, known: &Known<'_>, lost: &BTreeSet<DeviceId>)
 }
 
 /// The command that brings the recorded limits up to date, if they are not.
-#[must_use]
 pub fn update(view: &MetaState, known: &Known<'_>) -> Option<Command> {
     let (mut usage, mut wanted, mut changes) = (None, BTreeSet::new(), Transaction::default());
     for pool in view.pools.values().filter(|pool| is_enabled(view, pool.id)) {

@@ -21,7 +21,6 @@ fn newest_millis(snapshots: &[Snapshot]) -> Option<u64> {
 }
 
 /// Milliseconds until the next snapshot is due; 0: now.
-#[must_use]
 pub fn due_in(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> u64 {
     // After a snapshot with a wrong date, one more is taken at once, and the interval starts there.
     let newest = newest_millis(snapshots).filter(|newest| newest.saturating_sub(now_millis) <= FUTURE_MILLIS_MAX);
@@ -29,7 +28,6 @@ pub fn due_in(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> u
 }
 
 /// For how many seconds the next one is late. A volume that is being opened, and a checkpoint, take their time.
-#[must_use]
 pub fn late_by(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Option<u64> {
     let newest = newest_millis(snapshots)?;
     let late = (now_millis.saturating_sub(newest) / 1000).saturating_sub(schedule.every_seconds.into());
@@ -37,7 +35,6 @@ pub fn late_by(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> 
 }
 
 /// The unlocked snapshots that a schedule no longer keeps. Its days and weeks are those of `zone`.
-#[must_use]
 pub fn outdated(zone: &Zone, schedule: &Schedule, snapshots: &[Snapshot], time: &ClusterTime) -> Vec<Name> {
     let own = || snapshots.iter().filter(|one| one.is_scheduled);
     let kept = kept_at(time, zone, schedule, &own().map(|one| (one.created_millis, &one.name)).collect::<Vec<_>>());
@@ -46,7 +43,6 @@ pub fn outdated(zone: &Zone, schedule: &Schedule, snapshots: &[Snapshot], time: 
 }
 
 /// As [`kept_in_order`], and also the items that runs caused by a jump of a clock would displace. The dates are in UTC.
-#[must_use]
 pub fn kept_at<T: Copy + Ord>(
     time: &ClusterTime,
     zone: &Zone,
@@ -71,7 +67,6 @@ pub fn kept_at<T: Copy + Ord>(
 }
 
 /// As [`kept_in_order`], for items whose order is known only from their dates.
-#[must_use]
 pub fn kept<T: Copy + Ord>(schedule: &Schedule, mut made: Vec<(u64, T)>) -> BTreeSet<T> {
     made.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
     made.reverse();
@@ -79,7 +74,6 @@ pub fn kept<T: Copy + Ord>(schedule: &Schedule, mut made: Vec<(u64, T)>) -> BTre
 }
 
 /// The items that a schedule keeps: the newest, and the last ones of days and weeks. The dates only assign items to those periods.
-#[must_use]
 pub fn kept_in_order<T: Copy + Ord>(schedule: &Schedule, oldest_first: Vec<(u64, T)>) -> BTreeSet<T> {
     let newest_first = || oldest_first.iter().rev();
     let mut kept: BTreeSet<T> = newest_first().take(schedule.keep as usize).map(|(_, one)| *one).collect();

@@ -21,7 +21,6 @@ pub enum Step {
 
 impl Step {
     /// The part of a time limit after which nobody waits for this step.
-    #[must_use]
     pub fn part_of(self, limit: Duration) -> Duration {
         match self {
             Self::Volumes => limit / 3 * 2,
@@ -66,7 +65,6 @@ pub struct Gate {
 
 impl Gate {
     /// Handles [`Shutdown`].
-    #[must_use]
     pub fn serve(&self, now: Moment, Shutdown { step, limit_millis }: Shutdown) -> Progress {
         if let Some(step) = step {
             let first = Order { step, began: now, limit: Duration::from_millis(limit_millis.into()) };
@@ -83,7 +81,6 @@ impl Gate {
     }
 
     /// The time that is left for a step; `None` if the cluster is not being shut down.
-    #[must_use]
     pub fn time_for(&self, step: Step, now: Moment) -> Option<Duration> {
         self.order.borrow().map(|order| step.part_of(order.limit).saturating_sub(now.since(order.began)))
     }

@@ -37,19 +37,16 @@ impl Record for Source {
 
 impl Source {
     /// The source of a job.
-    #[must_use]
     pub fn of_job(view: &MetaState, job: &str) -> Option<Self> {
         view.record(None, job).ok()?
     }
 
     /// Its size, rounded up.
-    #[must_use]
     pub fn blocks(&self) -> u64 {
         self.identity.bytes.div_ceil(BLOCK_BYTES)
     }
 
     /// Whether its location means the same on every host.
-    #[must_use]
     pub fn is_shared(&self) -> bool {
         matches!(self.location, SourceLocation::Backup { .. })
     }
@@ -64,13 +61,11 @@ impl Record for CopiedBy {
 }
 
 /// The job that copies the source of a volume.
-#[must_use]
 pub fn job_of(view: &MetaState, volume: VolumeId) -> Option<String> {
     view.record(Some(volume), "").ok()?.map(|CopiedBy(job)| job)
 }
 
 /// The blocks that are unfetched in a new volume. If a record is unreadable, that is all of them, because none may read as zeroes.
-#[must_use]
 pub fn initial_blocks(view: &MetaState, volume: VolumeId) -> u64 {
     if view.record::<CopiedBy>(Some(volume), "") == Ok(None) {
         return 0;

@@ -12,7 +12,6 @@ const FREE_DIVISOR: u64 = 4;
 
 impl Unsealed {
     /// For so many open `volumes` on the pool's disks. A device that does not respond limits nothing.
-    #[must_use]
     pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool, volumes: u64) -> Self {
         let devices: BTreeSet<_> = pool.places().positions.iter().flatten().flatten().copied().collect();
         let fill = |id| {

@@ -47,13 +47,11 @@ impl Gate {
 }
 
 /// Whether the feature version is held.
-#[must_use]
 pub fn is_held(view: &MetaState) -> bool {
     Gate::of(view) == Some(Gate::Held)
 }
 
 /// The higher feature version to which a host has begun to raise the cluster's, if any.
-#[must_use]
 pub fn pending_version(view: &MetaState) -> Option<u16> {
     match Gate::of(view) {
         Some(Gate::Raising(next)) if next > view.version() => Some(next),
@@ -62,7 +60,6 @@ pub fn pending_version(view: &MetaState) -> Option<u16> {
 }
 
 /// The oldest release that supports a feature version.
-#[must_use]
 pub fn oldest_release(version: u16) -> &'static str {
     if version <= FEATURE_VERSION_MIN { PREVIOUS_RELEASE } else { env!("CARGO_PKG_VERSION") }
 }

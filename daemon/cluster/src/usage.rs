@@ -20,7 +20,6 @@ pub fn with_overhead(reserved_bytes: u64) -> u64 {
 }
 
 /// The guest bytes that certainly fit below a limit.
-#[must_use]
 pub fn without_overhead(limit_bytes: u64) -> u64 {
     limit_bytes - limit_bytes.div_ceil(OVERHEAD_DIVISOR + 1)
 }
@@ -45,13 +44,11 @@ enum Figure {
 
 impl Usage {
     /// As far as it is known.
-    #[must_use]
     pub fn of(view: &MetaState, known: &Known<'_>) -> Self {
         Self::of_volumes(view, known, view.live_volumes())
     }
 
     /// The part that some volumes have in that.
-    #[must_use]
     pub fn of_volumes<'a>(view: &MetaState, known: &Known<'_>, volumes: impl Iterator<Item = &'a Volume>) -> Self {
         let mut usage = Self { is_complete: true, ..Self::default() };
         for volume in volumes {
@@ -94,25 +91,21 @@ impl Usage {
     }
 
     /// How much of `pool` it takes, with all garbage.
-    #[must_use]
     pub fn stored_bytes(&self, pool: &Pool) -> u64 {
         self.guest_bytes(pool, Figure::Stored)
     }
 
     /// The same without what the cleaner can free, and with reservations.
-    #[must_use]
     pub fn needed_bytes(&self, pool: &Pool) -> u64 {
         self.guest_bytes(pool, Figure::Needed)
     }
 
     /// The lower and the upper bound of that.
-    #[must_use]
     pub fn needed_bounds(&self, pool: &Pool) -> (u64, u64) {
         (self.guest_bytes(pool, Figure::Least), self.guest_bytes(pool, Figure::Most))
     }
 
     /// What is reserved and not written yet.
-    #[must_use]
     pub fn unfilled_bytes(&self, pool: &Pool) -> u64 {
         self.guest_bytes(pool, Figure::Unfilled)
     }

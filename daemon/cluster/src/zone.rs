@@ -38,19 +38,16 @@ impl Zone {
     }
 
     /// The zone of a volume's snapshot schedule.
-    #[must_use]
     pub fn of_snapshots(view: &MetaState, volume: VolumeId) -> Self {
         Self::of(view, ScheduleId::Snapshots(volume))
     }
 
     /// The zone of the backup schedule with this ID.
-    #[must_use]
     pub fn of_backups(view: &MetaState, id: u32) -> Self {
         Self::of(view, ScheduleId::Backups(id))
     }
 
     /// Its name; `None` for UTC.
-    #[must_use]
     pub fn name(&self) -> Option<&str> {
         self.0.as_ref()?.iana_name()
     }
@@ -61,7 +58,6 @@ impl Zone {
     }
 
     /// The local time at an instant.
-    #[must_use]
     pub fn local(&self, millis: u64) -> u64 {
         millis.saturating_add_signed(self.offset_millis(millis))
     }
@@ -74,7 +70,6 @@ impl Zone {
     }
 
     /// The first instant after `millis` at which the local time is `phase` plus a multiple of `every`, which is not 0.
-    #[must_use]
     pub fn next(&self, millis: u64, phase: u64, every: u64) -> u64 {
         let local = self.local(millis);
         let wait = every - (local % every + every - phase % every) % every;

@@ -41,13 +41,11 @@ impl Absences {
     }
 
     /// A lower bound of how long a device has been offline; zero if it is online.
-    #[must_use]
     pub fn of(&self, now: Moment, device: DeviceId) -> Duration {
         self.since.get(&device).map_or(Duration::ZERO, |since| now.since(*since))
     }
 
     /// The absences in seconds, for this process's report. Empty if it no longer leads.
-    #[must_use]
     pub fn reported(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
         let is_fresh = now.since(self.looked) < FRESH_FOR;
         let since = self.since.iter().filter(|_| is_fresh);
@@ -72,7 +70,6 @@ impl Absences {
     }
 
     /// Whether any device is offline.
-    #[must_use]
     pub fn any(&self) -> bool {
         !self.since.is_empty()
     }
@@ -123,7 +120,6 @@ impl Prospect {
 }
 
 /// The prospect of the devices in `away`, which says how long each has been offline.
-#[must_use]
 pub fn prospect(view: &MetaState, reports: &[&NodeReport], away: &BTreeMap<DeviceId, Duration>) -> Prospect {
     let is_in = |device: &DeviceId| view.devices.get(device).is_some_and(|record| record.state == DeviceState::In);
     let missing: BTreeSet<DeviceId> = away.keys().copied().filter(is_in).collect();
@@ -145,7 +141,6 @@ pub fn prospect(view: &MetaState, reports: &[&NodeReport], away: &BTreeMap<Devic
 }
 
 /// The state of the rebuild of these devices; `None` if none of their data is offline.
-#[must_use]
 pub fn rebuild(
     view: &MetaState,
     away: &BTreeMap<DeviceId, Duration>,

@@ -135,7 +135,6 @@ impl Watch {
 type Happened = (&'static str, String, String);
 
 /// What is to be told of the way from one state to another.
-#[must_use]
 pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
     let mut reported = Vec::new();
     let (is_same_cluster, mut changed) = (now.same_cluster(before), now.changed_volumes(before));
@@ -160,7 +159,6 @@ pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
 }
 
 /// The event for one of the [`differences`] that have led to `now`.
-#[must_use]
 pub fn event(now: &MetaState, (kind, subject, message): Happened) -> Event {
     let node = now.nodes.values().find(|node| node.name.as_str() == subject && node.state != NodeState::Removed);
     let change = node.filter(|_| kind == "node_state").map(|node| {
@@ -396,7 +394,6 @@ fn suspicions(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>,
 }
 
 /// The suspect volumes that a log does not report as such. A cluster recovery marks them while no daemon runs.
-#[must_use]
 pub fn unreported_suspects(view: &MetaState, log: &VecDeque<Event>) -> Vec<Happened> {
     let unreported = |volume: &raft_meta::Volume| {
         let (name, reason) = (volume.name.as_str(), view.suspicion(volume.id)?);

@@ -108,7 +108,6 @@ pub(crate) fn domains(view: &MetaState, pool: &Pool) -> usize {
 }
 
 /// Why a pool does not fit on the devices that are in.
-#[must_use]
 pub fn misfit(view: &MetaState, pool: &Pool) -> Option<String> {
     let (topology, table) = (view.topology_of(pool.id).ok()?, pool.places());
     let error = assign_with_holes(&topology, table.shape(), table.width, Some(table)).err()?;

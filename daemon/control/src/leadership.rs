@@ -40,7 +40,6 @@ impl Leadership {
     }
 
     /// The next message of `own`.
-    #[must_use]
     pub fn contacts(&self, own: NodeId, now: Moment) -> Contacts {
         Contacts { hears: self.heard(now).map(|(node, _)| node).collect(), links: self.linked(own, now).count() }
     }

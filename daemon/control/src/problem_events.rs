@@ -42,7 +42,6 @@ fn ending(began: &Event, is_replaced: bool) -> Option<Event> {
 
 impl CurrentProblems {
     /// Those of a status.
-    #[must_use]
     pub fn of(problems: &[Problem]) -> Self {
         let mut by_code: BTreeMap<(&str, bool), Vec<&Problem>> = BTreeMap::new();
         for problem in problems {
@@ -63,7 +62,6 @@ impl CurrentProblems {
     }
 
     /// The events that bring a log up to date. A problem whose severity has changed begins again.
-    #[must_use]
     pub fn missing_from(&self, log: &VecDeque<Event>) -> Vec<Event> {
         let mut open: BTreeMap<_, &Event> = log.iter().filter_map(|event| Some((key(event)?, event))).collect();
         open.retain(|_, event| event.kind == BEGAN);

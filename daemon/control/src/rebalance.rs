@@ -16,7 +16,6 @@ use xsan_types::{DeviceId, Epoch, PoolId};
 const OFFLINE_MAX: Duration = Duration::from_secs(600);
 
 /// The command that brings the targets of a pool up to date, if it needs one. Only a running move uses the `reports`.
-#[must_use]
 pub fn next_plan(view: &MetaState, pool: &Pool, reports: &Reports) -> Option<Command> {
     let targets = pool.places().devices();
     let state_of = |device: &DeviceId| Some(view.node(view.devices.get(device)?.node)?.state);
@@ -85,13 +84,11 @@ impl Rebuilds {
     }
 
     /// For each pool with a rebuild, the oldest epoch in which a check of its volumes counts.
-    #[must_use]
     pub fn since(&self) -> BTreeMap<PoolId, Epoch> {
         self.0.iter().map(|(pool, (_, since))| (*pool, *since)).collect()
     }
 
     /// The commands that mark lost holders as emptied, because every volume has their shards at the targets.
-    #[must_use]
     pub fn finished(&self, view: &MetaState, reports: &Reports) -> Vec<Command> {
         let (mut known, mut commands) = (Known::new(view, reports.all()), Vec::new());
         for (id, (lost, since)) in &self.0 {

@@ -47,13 +47,11 @@ pub const BUSY_INTERVAL: Duration = Duration::from_secs(10);
 const INTERVAL_PER_VOLUME: Duration = Duration::from_millis(2);
 
 /// The shortest time between two evaluations of all reports. It keeps their cost per second independent of the number of volumes.
-#[must_use]
 pub fn check_spacing(view: &MetaState) -> Duration {
     INTERVAL_PER_VOLUME.saturating_mul(u32::try_from(view.volumes.len()).unwrap_or(u32::MAX)).min(BUSY_INTERVAL)
 }
 
 /// Whether a change of a volume cannot give the leader work: it has never been opened, and has no policy to apply.
-#[must_use]
 pub fn is_unused(view: &MetaState, id: VolumeId) -> bool {
     let is_new = |it: &Volume| it.register().generation == Generation::default() && it.register().checkpoint.is_none();
     view.volume(id).is_some_and(is_new) && view.policy_of(id).is_none() && !view.is_clone(id)
@@ -105,7 +103,6 @@ pub struct Ownership {
 
 impl Ownership {
     /// The present ownership.
-    #[must_use]
     pub fn of(view: &MetaState, volume: &Volume) -> Self {
         Self { server: view.hosts.served.get(&volume.id).copied(), generation: volume.register().generation }
     }
@@ -157,7 +154,6 @@ impl RepairQueue {
     }
 
     /// Whether a running volume has one of the places that are kept for waiting writes. It must leave other work, which can take hours.
-    #[must_use]
     pub fn only_reclaims(&self, id: VolumeId) -> bool {
         self.reclaiming.contains(&id)
     }
@@ -183,7 +179,6 @@ impl RepairQueue {
     }
 
     /// When to check again; `None` if the queue is empty. A running repair counts, because its failure does not change the metadata.
-    #[must_use]
     pub fn next_look(&self, now: Moment) -> Option<Duration> {
         let due = self.next_due().map(|due| due.since(now).clamp(INTERVAL_MIN, BUSY_INTERVAL));
         due.or((!self.running.is_empty()).then_some(BUSY_INTERVAL))
@@ -209,7 +204,6 @@ impl RepairProgress {
     }
 
     /// Whether any segment was repaired. Such a volume may have stalled only because others were ahead of it on busy disks.
-    #[must_use]
     pub fn has_repaired(&self) -> bool {
         self.has_repaired
     }
@@ -233,7 +227,6 @@ impl SilentNodes {
     }
 
     /// Whether a silent node is about to lose volumes. [`Self::hear`] must come first.
-    #[must_use]
     pub fn gives_up_a_server(&self, now: Moment, view: &MetaState) -> bool {
         let silent = view.hosts.served.values().filter(|served| self.since.contains_key(&served.node));
         silent.filter_map(|served| view.node(served.node)).any(|node| !self.keeps_volume(now, node, true))
@@ -246,7 +239,6 @@ impl SilentNodes {
     }
 
     /// Whether a silent node may still serve its volumes.
-    #[must_use]
     pub fn may_serve(&self, now: Moment, node: &Node) -> bool {
         self.keeps_volume(now, node, false)
     }
@@ -259,7 +251,6 @@ impl SilentNodes {
 }
 
 /// Nodes that sent no report and may be running.
-#[must_use]
 pub fn silent(view: &MetaState, reports: &Reports) -> BTreeSet<NodeId> {
     let may_run = |node: &&Node| !matches!(node.state, NodeState::Joining | NodeState::Removed);
     let silent = view.nodes.values().filter(|node| may_run(node) && !reports.nodes.contains_key(&node.id));
@@ -267,13 +258,11 @@ pub fn silent(view: &MetaState, reports: &Reports) -> BTreeSet<NodeId> {
 }
 
 /// Whether a requested operation needs an owner: releasing snapshots, or flattening a clone.
-#[must_use]
 pub fn wants_owner(view: &MetaState, id: VolumeId) -> bool {
     view.flattening.contains(&id) || !view.unneeded_pins(id).is_empty()
 }
 
 /// The idle volumes that need an owner: to check or repair them, or for work that only an owner can do.
-#[must_use]
 pub fn candidates(
     view: &MetaState,
     known: &Known<'_>,
@@ -286,7 +275,6 @@ pub fn candidates(
 }
 
 /// As [`candidates`], and those that have garbage in a pool that is short of space.
-#[must_use]
 pub fn candidates_in(
     spaces: &Spaces,
     view: &MetaState,

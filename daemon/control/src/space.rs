@@ -205,7 +205,6 @@ pub struct Spaces {
 
 impl Spaces {
     /// Whether the last count can answer a request that arrived at a moment.
-    #[must_use]
     pub fn is_current(&self, view: &MetaState, request: &SpaceBudget, arrived: Moment) -> bool {
         let is_awaited = request.new_bytes.is_some() || request.blocked_for.is_some();
         self.pools.get(&request.pool).is_some_and(|space| {
@@ -216,7 +215,6 @@ impl Spaces {
     }
 
     /// When the last count began.
-    #[must_use]
     pub fn counted_at(&self) -> Moment {
         self.counted_at
     }
@@ -274,7 +272,6 @@ impl Spaces {
     }
 
     /// When the running round of a pool began.
-    #[must_use]
     pub fn round_began(&self, pool: PoolId, now: Moment) -> Option<Moment> {
         Some(self.pools.get(&pool)?.round(now)?.began)
     }
@@ -359,7 +356,6 @@ impl Spaces {
     }
 
     /// Why a closed volume should be open.
-    #[must_use]
     pub fn shortage(&self, view: &MetaState, volume: &Volume, now: Moment) -> Option<Shortage> {
         let rounds = self
             .pools

@@ -41,7 +41,6 @@ pub(crate) fn may_go_early(view: &MetaState, volume: &Volume, trashed: &Trashed)
 }
 
 /// The volume to delete permanently now, if any. `taken`: the usage of each pool, in percent.
-#[must_use]
 pub fn next<'a>(view: &'a MetaState, taken: &BTreeMap<PoolId, u64>, now_millis: u64) -> Option<&'a Volume> {
     let is_short = |pool: &PoolId| taken.get(pool).is_some_and(|percent| *percent >= SHORT_PERCENT);
     let may_go = |(volume, trashed): &(&Volume, &Trashed)| {

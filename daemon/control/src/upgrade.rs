@@ -8,7 +8,6 @@ use xsan_cluster::report::Facts;
 use xsan_cluster::upgrade::{is_held, oldest_release, pending_version};
 
 /// The feature version, and the release of each node.
-#[must_use]
 pub fn status(facts: &Facts) -> UpgradeStatus {
     let view = &facts.view;
     let nodes = facts.nodes.iter().map(|node| {

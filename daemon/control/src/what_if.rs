@@ -21,7 +21,6 @@ fn is_there(node: &NodeFacts) -> bool {
 }
 
 /// What would be if all of these nodes were lost at once. Nodes in maintenance may go at any moment, so they count as well.
-#[must_use]
 pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
     let view = &facts.view;
     let leaves = |node: &&NodeFacts| view.maintenance(node.id).is_some() && is_there(node) && !asked.contains(&node.id);

@@ -57,7 +57,6 @@ pub struct DevOptions {
 
 impl DevOptions {
     /// The defaults on `dir`.
-    #[must_use]
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
@@ -134,55 +133,46 @@ impl DevCluster {
     }
 
     /// Time, randomness and tasks.
-    #[must_use]
     pub fn env(&self) -> &Env {
         self.host.env()
     }
 
     /// The directory of the cluster.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         self.host.dir()
     }
 
     /// I/O memory.
-    #[must_use]
     pub fn buffers(&self) -> &BufPool {
         self.host.buffers()
     }
 
     /// `uring` or `threads`.
-    #[must_use]
     pub fn backend(&self) -> &'static str {
         self.host.backend()
     }
 
     /// Counters of all parts.
-    #[must_use]
     pub fn registry(&self) -> &Registry {
         self.host.registry()
     }
 
     /// The metadata now.
-    #[must_use]
     pub fn view(&self) -> Arc<MetaState> {
         self.host.view()
     }
 
     /// The volumes.
-    #[must_use]
     pub fn volumes(&self) -> &VolumeManager {
         self.host.volumes()
     }
 
     /// What a gateway serves.
-    #[must_use]
     pub fn exports(&self) -> Arc<Serving> {
         Arc::clone(self.host.serving())
     }
 
     /// The nodes, in order.
-    #[must_use]
     pub fn nodes(&self) -> &[DevNode] {
         self.nodes.all()
     }

@@ -378,79 +378,66 @@ impl Host {
     }
 
     /// Its handle on the cluster.
-    #[must_use]
     pub fn member(&self) -> &Member {
         &self.member
     }
 
     /// What serves its volumes. It is also the gateway's [`Exports`](xsan_gateway::Exports).
-    #[must_use]
     pub fn serving(&self) -> &Arc<Serving> {
         &self.serving
     }
 
     /// Time, randomness and tasks.
-    #[must_use]
     pub fn env(&self) -> &Env {
         &self.member.env
     }
 
     /// Its directory.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Its settings.
-    #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
     /// Its identity when it started. A rotation replaces the key and the certificate.
-    #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.membership.identity
     }
 
     /// I/O memory.
-    #[must_use]
     pub fn buffers(&self) -> &BufPool {
         &self.buffers
     }
 
     /// The counters of all components.
-    #[must_use]
     pub fn registry(&self) -> &Registry {
         &self.registry
     }
 
     /// `uring` or `threads`.
-    #[must_use]
     pub fn backend(&self) -> &'static str {
         self.devices.storage().backend()
     }
 
     /// Its node id.
-    #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.membership.identity.node
     }
 
     /// The metadata as this replica knows it.
-    #[must_use]
     pub fn view(&self) -> Arc<MetaState> {
         self.member.group.view()
     }
 
     /// The replica.
-    #[must_use]
     pub fn group(&self) -> &RaftGroup {
         &self.member.group
     }
 
     /// Its devices.
-    #[must_use]
     pub fn devices(&self) -> &Devices {
         &self.devices
     }
@@ -462,37 +449,31 @@ impl Host {
     }
 
     /// Its storage.
-    #[must_use]
     pub fn node(&self) -> &Arc<Node> {
         &self.node
     }
 
     /// Its pools.
-    #[must_use]
     pub fn pools(&self) -> &Pools {
         self.serving.pools()
     }
 
     /// Its connections to other nodes.
-    #[must_use]
     pub fn links(&self) -> &Arc<Links> {
         &self.membership.links
     }
 
     /// What serves the hosts of other clusters.
-    #[must_use]
     pub fn sites(&self) -> &dyn xsan_wire::site::SiteService {
         &*self.replicator
     }
 
     /// Its scrubber.
-    #[must_use]
     pub fn scrubber(&self) -> &Scrubber {
         &self.scrubber
     }
 
     /// The volumes it serves.
-    #[must_use]
     pub fn volumes(&self) -> &VolumeManager {
         self.serving.volumes()
     }
@@ -504,7 +485,6 @@ impl Host {
     }
 
     /// How long a disk has not answered: its probe, or a write that hangs.
-    #[must_use]
     pub fn disk_silent_for(&self) -> Duration {
         self.devices.silent_for()
     }

@@ -103,7 +103,6 @@ fn default_socket_mode() -> String {
 
 impl Settings {
     /// Those of a new node: all else is as in a file that does not say it.
-    #[must_use]
     pub fn new(name: &str, host: &str, listen: SocketAddr, address: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -195,7 +194,6 @@ impl Settings {
     }
 
     /// Explains why nothing can connect, if the node advertises an IPv6 address and listens on IPv4.
-    #[must_use]
     pub fn family_mismatch(&self) -> Option<String> {
         let Self { listen, address, .. } = self;
         (listen.is_ipv4() && address.starts_with('['))
@@ -250,13 +248,11 @@ impl Settings {
     }
 
     /// Whether nobody has said who may use the NBD socket: then QEMU may, as libvirt runs it.
-    #[must_use]
     pub fn is_socket_for_qemu(&self) -> bool {
         self.socket_group.is_none() && self.socket_mode == default_socket_mode()
     }
 
     /// The devices of a node in `dir`.
-    #[must_use]
     pub fn device_paths(&self, dir: &Path) -> Vec<PathBuf> {
         self.devices.clone().unwrap_or_else(|| vec![dir.join("device.img")])
     }

@@ -15,7 +15,6 @@ const DESCRIPTION: &str = "A request is refused with status 400 if it has a fiel
                            does not list. Responses may gain fields, which clients must ignore.";
 
 /// The document that describes `routes`.
-#[must_use]
 pub fn document<S: Clone + Send + Sync + 'static>(routes: &Routes<S>) -> Value {
     let settings = SchemaSettings::draft2020_12().with(|it| it.definitions_path = SCHEMAS.into());
     let settings = settings.with_transform(RecursiveTransform(plain::rewrite));

@@ -7,7 +7,6 @@ use axum::response::{IntoResponse, Response};
 use xsan_api::{ApiError, FORBIDDEN, UNAUTHENTICATED};
 
 /// The response for an error. It also carries the error as an extension, so that middleware need not parse the body.
-#[must_use]
 pub fn error(error: ApiError) -> Response {
     let status = match error.kind.as_str() {
         "invalid" => StatusCode::BAD_REQUEST,

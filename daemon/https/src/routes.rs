@@ -128,13 +128,11 @@ impl<S> Default for Routes<S> {
 
 impl<S: Clone + Send + Sync + 'static> Routes<S> {
     /// No routes.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Adds the handler of an operation. It compiles only if their types agree.
-    #[must_use]
     pub fn serve<H, T: 'static, A, Q, B, R>(mut self, Operation { rule, .. }: Operation<Q, B, R>, handler: H) -> Self
     where
         H: Handler<T, S> + Described<A, Q, B, R>,

@@ -30,7 +30,6 @@ pub struct Site {
 
 impl Site {
     /// `api` comes from [`Routes::into_router`](crate::Routes::into_router). `console` receives all other paths.
-    #[must_use]
     pub fn new(env: Env, view: View, api: Router, console: Router) -> Self {
         let own = env.clone();
         let clock: Clock = Arc::new(move || ClusterTime::of_clock(own.wall_millis()));
@@ -44,7 +43,6 @@ impl Site {
     }
 
     /// A client of the API in this process. It has no rights until it is given a token.
-    #[must_use]
     pub fn client(&self, origin: Origin) -> Client {
         Client::with_transport(self.env.clone(), "this host", Arc::new(InProcess { site: self.clone(), origin }))
     }

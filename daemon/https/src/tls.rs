@@ -60,7 +60,6 @@ pub struct Certificate {
 
 impl Certificate {
     /// A certificate that is loaded when it is needed. Connections fail for as long as that is impossible.
-    #[must_use]
     pub fn new(env: Env, source: Source, view: View) -> Self {
         Self { env, source, view, loaded: Mutex::default() }
     }
@@ -132,7 +131,6 @@ impl Certificate {
 }
 
 /// Checks the files of a certificate as the listener would. It blocks.
-#[must_use]
 pub fn examine(chain: &Path, key: &Path) -> CertificateReport {
     let periods = || -> Result<Vec<(u64, u64)>, String> {
         let pem = read(chain, key).map_err(|error| error.to_string())?;

@@ -21,7 +21,6 @@ pub struct VolumeKey(pub Zeroizing<[u8; KEY_BYTES]>);
 
 impl VolumeKey {
     /// A new random key.
-    #[must_use]
     pub fn generate() -> Self {
         Self(random())
     }
@@ -73,7 +72,6 @@ pub struct ClusterKey(Zeroizing<[u8; KEY_BYTES]>);
 
 impl ClusterKey {
     /// A new random key.
-    #[must_use]
     pub fn generate() -> Self {
         Self(random())
     }
@@ -101,7 +99,6 @@ impl ClusterKey {
     }
 
     /// Its lines in a key file: a comment with its ID, and the key.
-    #[must_use]
     pub fn text(&self) -> Zeroizing<String> {
         // With enough capacity, no copy is left in freed memory.
         let mut text = Zeroizing::new(String::with_capacity(128));
@@ -133,7 +130,6 @@ impl ClusterKey {
     }
 
     /// Its ID.
-    #[must_use]
     pub fn id(&self) -> KeyId {
         KeyId(*self.derive("xsan cluster key id v1").as_ref().first_chunk().expect("SHA-256 has 32 bytes"))
     }
@@ -144,7 +140,6 @@ impl ClusterKey {
     }
 
     /// Encrypts the key of a volume.
-    #[must_use]
     pub fn wrap(&self, key: &VolumeKey, cluster: ClusterId, volume: VolumeId) -> WrappedKey {
         let (nonce, mut ciphertext) = (*random::<NONCE_LEN>(), *key.0);
         let context = context(cluster, volume);
@@ -155,7 +150,6 @@ impl ClusterKey {
     }
 
     /// Decrypts the key of a volume; `None` if it was wrapped by another key or for another volume, or is damaged.
-    #[must_use]
     pub fn unwrap(&self, wrapped: &WrappedKey, cluster: ClusterId, volume: VolumeId) -> Option<VolumeKey> {
         let mut key = Zeroizing::new(wrapped.ciphertext);
         let (nonce, tag) = (Nonce::assume_unique_for_key(wrapped.nonce), Tag::from(wrapped.tag));

@@ -53,7 +53,6 @@ pub(crate) struct Sources {
 
 impl Keyring {
     /// Holds no key, and has no source yet.
-    #[must_use]
     pub fn new(member: &Member) -> Arc<Self> {
         let (host, reader, keys, last, arrived, sources) = Default::default();
         Arc::new(Self { member: member.clone(), host, reader, keys, last, arrived, sources })
@@ -145,7 +144,6 @@ impl Keyring {
     }
 
     /// Whether [`Keyring::check`] would succeed without reading the source.
-    #[must_use]
     pub fn can_open(&self, volume: VolumeId) -> bool {
         needed_by(&self.member.view(), volume).is_ok_and(|needed| needed.iter().all(|id| self.keys().contains_key(id)))
     }
@@ -173,7 +171,6 @@ impl Keyring {
     }
 
     /// Why this process cannot serve encrypted volumes, as far as it has recorded that.
-    #[must_use]
     pub fn missing(&self) -> Option<String> {
         self.member.view().missing_key(self.member.own())
     }

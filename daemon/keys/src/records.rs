@@ -42,7 +42,6 @@ impl KeysInUse {
 }
 
 /// The cluster key that wraps the key of a volume. A record that cannot be decoded is useless with any key.
-#[must_use]
 pub fn wrapping_key(view: &MetaState, volume: VolumeId) -> Option<KeyId> {
     Some(view.record::<WrappedKey>(Some(volume), NAME).ok()??.cluster_key)
 }

@@ -105,7 +105,6 @@ pub struct Notifier {
 
 impl Notifier {
     /// It sends nothing until it [runs](Self::run).
-    #[must_use]
     pub fn new(member: &Member) -> Arc<Self> {
         Arc::new(Self { member: member.clone(), transport: OnceLock::new(), channels: Mutex::default() })
     }
@@ -116,7 +115,6 @@ impl Notifier {
     }
 
     /// The shortest delay of the targets that are told of incidents, if there are any.
-    #[must_use]
     pub fn shortest_delay(&self) -> Option<Duration> {
         let channels = lock(&self.channels);
         let reported = channels.values().filter(|channel| channel.target.kind != NotificationKind::Heartbeat);

@@ -58,7 +58,6 @@ pub struct Target {
 
 impl Target {
     /// Its URL, or the host name of its mail server.
-    #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }

@@ -161,13 +161,11 @@ fn info(view: &MetaState, name: &str, target: &Target) -> NotificationTargetInfo
 }
 
 /// All targets, by name.
-#[must_use]
 pub fn list(view: &MetaState) -> Vec<NotificationTargetInfo> {
     Target::all(view).map(|(name, target)| info(view, name, &target)).collect()
 }
 
 /// A problem for each target that does not accept its messages, or that a recovery has lost.
-#[must_use]
 pub fn problems(view: &MetaState) -> Vec<Problem> {
     let problem = |(name, Failure { since_millis, node, reason }): (&str, Failure)| {
         let since = time_of(since_millis);
@@ -194,7 +192,6 @@ pub fn problems(view: &MetaState) -> Vec<Problem> {
 }
 
 /// The mutes that have not ended.
-#[must_use]
 pub fn mutes(view: &MetaState, now_millis: u64) -> Vec<MuteInfo> {
     let info = |(name, Mute(until_millis)): (&str, Mute)| {
         let (code, subject) = name.split_once('/').filter(|_| until_millis > now_millis)?;

@@ -71,7 +71,6 @@ pub fn invitation(text: &str) -> Result<String> {
 }
 
 /// A record: a group, a peer or a guest, by `kind`.
-#[must_use]
 pub fn record(kind: u8, bytes: &[u8]) -> Option<String> {
     fn decode<R: Record + PartialEq + Debug>(bytes: &[u8]) -> Option<R> {
         let record = postcard::from_bytes::<R>(bytes).ok()?;

@@ -165,7 +165,6 @@ fn info(view: &MetaState, name: &str, peer: Peer) -> SiteInfo {
 }
 
 /// All peers.
-#[must_use]
 pub fn list(view: &MetaState) -> Vec<SiteInfo> {
     Peer::all(view).map(|(name, peer)| info(view, name, peer)).collect()
 }

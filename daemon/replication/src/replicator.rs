@@ -36,7 +36,6 @@ enum Duty {
 
 impl Replicator {
     /// It does nothing until it runs.
-    #[must_use]
     pub fn new(site: Site) -> Arc<Self> {
         let [peers, strangers] = [CONNECTIONS_MAX, STRANGERS_MAX].map(|limit| Arc::new(Semaphore::new(limit)));
         let (accepted, incoming) = mpsc::channel(CONNECTIONS_MAX + STRANGERS_MAX);
@@ -44,7 +43,6 @@ impl Replicator {
     }
 
     /// What the administrative operations need.
-    #[must_use]
     pub fn site(&self) -> &Site {
         &self.site
     }

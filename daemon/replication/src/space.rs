@@ -24,14 +24,12 @@ pub struct PoolSpace {
 
 impl PoolSpace {
     /// Whether less than so many percent are free.
-    #[must_use]
     pub fn is_below(self, percent: u64) -> bool {
         u128::from(self.free_bytes) * 100 < u128::from(self.usable_bytes) * u128::from(percent)
     }
 }
 
 /// Whether the cluster has a replication group.
-#[must_use]
 pub fn has_groups(view: &MetaState) -> bool {
     Group::all(view).next().is_some()
 }

@@ -35,7 +35,6 @@ impl NamedRepository {
     }
 
     /// The error for a name that no repository has.
-    #[must_use]
     pub fn unknown(name: &str) -> ApiError {
         ApiError::new(NotFound, format!("repository {name:?} does not exist"), "see `xsan backup repository list`")
     }

@@ -75,7 +75,6 @@ fn merge_allow_plain(
 
 impl Scheduler {
     /// Creates a scheduler that does nothing until it is started.
-    #[must_use]
     pub fn new(serving: &Arc<Serving>) -> Self {
         let (member, worker) = (serving.member().clone(), Worker::new(serving));
         Self {
@@ -152,13 +151,11 @@ impl Scheduler {
     }
 
     /// The progress of the attempts that this process runs.
-    #[must_use]
     pub fn progress(&self) -> Vec<BackupProgress> {
         self.worker.progress().into_iter().chain(self.verifier.progress()).collect()
     }
 
     /// The guests of this host that backups may have left frozen.
-    #[must_use]
     pub fn frozen_guests(&self) -> Vec<FrozenGuest> {
         self.runner.get().map_or_else(Vec::new, |runner| runner.frozen_guests())
     }

@@ -73,7 +73,6 @@ pub struct SystemRunner {
 
 impl SystemRunner {
     /// `admin_socket` is that of this process, in its directory.
-    #[must_use]
     pub fn new(env: &Env, cluster: ClusterId, admin_socket: PathBuf) -> Self {
         let key_reads = Arc::new(Semaphore::new(KEY_READS_MAX));
         let thawer = Thawer::new(env, admin_socket.parent().map(PathBuf::from).unwrap_or_default());

@@ -22,13 +22,11 @@ pub struct Guard {
 
 impl Guard {
     /// Expects this value of the admission counter.
-    #[must_use]
     pub fn new(volume: VolumeId, admissions: u64) -> Self {
         Self { volume, admissions, is_unused: false }
     }
 
     /// That of the running command, if it concerns this volume.
-    #[must_use]
     pub fn current(volume: VolumeId) -> Option<Self> {
         GUARD.try_with(|guard| *guard).ok().filter(|guard| guard.volume == volume)
     }
@@ -44,7 +42,6 @@ impl Guard {
     }
 
     /// The step that makes its batch fail otherwise.
-    #[must_use]
     pub fn condition(self) -> Command {
         let Self { volume, admissions, is_unused } = self;
         OwnershipCommand::Expect { volume, admissions, is_unused }.into()
@@ -67,7 +64,6 @@ impl Guard {
 }
 
 /// The error of a command that a client has overtaken.
-#[must_use]
 pub fn opened() -> ClusterError {
     ClusterError::Refused {
         kind: ErrorKind::Unavailable,

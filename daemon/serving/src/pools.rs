@@ -45,7 +45,6 @@ pub struct Pools {
 
 impl Pools {
     /// Has opened no pool yet.
-    #[must_use]
     pub fn new(
         env: &Env,
         registry: &Registry,
@@ -81,7 +80,6 @@ impl Pools {
     }
 
     /// What this process can prove about power cuts.
-    #[must_use]
     pub fn witness(&self) -> &Witness {
         &self.witness
     }
@@ -140,13 +138,11 @@ impl Pools {
     }
 
     /// Their cold tiers.
-    #[must_use]
     pub fn tiers(&self) -> &Arc<ColdTiers> {
         &self.tiers
     }
 
     /// The state of each pool's bucket.
-    #[must_use]
     pub fn tier_reports(&self) -> BTreeMap<PoolId, TierReport> {
         self.tiers.reports(&self.volumes.pools().all())
     }

@@ -67,7 +67,6 @@ fn unchanged(first: &BTreeMap<DeviceId, Incarnation>, now: Option<&IncarnationOf
 
 impl Witness {
     /// Knows of no power loss yet.
-    #[must_use]
     pub fn new(peers: Arc<dyn Peers>, maps: Arc<Maps>) -> Self {
         Self { peers, maps, started: OnceLock::new(), incarnation_of: OnceLock::new() }
     }
@@ -85,7 +84,6 @@ impl Witness {
     }
 
     /// Handles [`PowerCut`].
-    #[must_use]
     pub fn testify(&self, now: Moment, PowerCut(devices): &PowerCut) -> Option<Testimony> {
         let (started, own) = self.started.get()?;
         let first_seen =

@@ -43,7 +43,6 @@ impl Rule {
 }
 
 /// Whether clients stay with an owner that was replaced.
-#[must_use]
 pub fn keeps_replaced_owners() -> bool {
     Rule::named() == Some(Rule::Confirm)
 }
@@ -64,7 +63,6 @@ impl Broken {
 ///
 /// # Panics
 /// It names none that there is.
-#[must_use]
 pub fn wrap(node: Arc<dyn NodeApi>) -> Arc<dyn NodeApi> {
     let Some(rule) = Rule::named() else { return node };
     tracing::warn!(?rule, "this process breaks a rule of the protocol");

@@ -56,7 +56,6 @@ fn try_lock(dir: &Path) -> std::io::Result<std::fs::File> {
 }
 
 /// The directory of a device's shard index. It is named by the device id, because paths of disks change.
-#[must_use]
 pub fn index_of(dir: &Path, device: DeviceId) -> PathBuf {
     dir.join(format!("index-{device}"))
 }

@@ -75,7 +75,6 @@ impl Follower {
     }
 
     /// The backfill progress of its devices.
-    #[must_use]
     pub fn backfills(&self) -> Vec<BackfillReport> {
         self.backfill.reports()
     }

@@ -44,7 +44,6 @@ impl NodeHandle {
     }
 
     /// Whether a node is behind the handle.
-    #[must_use]
     pub fn is_up(&self) -> bool {
         self.node.read().expect("node lock").is_some()
     }

@@ -13,7 +13,6 @@ use xsan_types::{DeviceId, Epoch, PgId, PoolId, ShardId, ShardIndex};
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// The device a position belongs to; `None` for a hole, and for groups that the metadata does not know.
-#[must_use]
 pub fn place(view: &MetaState, pg: PgId, index: ShardIndex) -> Option<DeviceId> {
     let group = view.pools.get(&pg.pool)?.places().group(pg)?;
     *group.get(usize::from(index.0))?

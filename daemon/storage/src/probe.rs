@@ -121,7 +121,6 @@ pub struct DiskProbe {
 
 impl DiskProbe {
     /// Creates a probe; [`run`] drives it.
-    #[must_use]
     pub fn new(env: &Env, buffers: &BufPool, disk: &Arc<dyn Disk>) -> Self {
         Self {
             env: env.clone(),
@@ -140,7 +139,6 @@ impl DiskProbe {
     }
 
     /// Age of the request that is out; zero if none is.
-    #[must_use]
     pub fn silent_for(&self) -> Duration {
         let asked = *lock(&self.asked);
         asked.map_or(Duration::ZERO, |asked| self.env.now().since(asked))
@@ -164,7 +162,6 @@ impl DiskProbe {
     }
 
     /// Whether the disk is slow now, or was so recently that its host may still be marked down.
-    #[must_use]
     pub fn slowness(&self, node: &Node, device: DeviceId) -> Option<SlowDisk> {
         let options = Options::default();
         let is_recent = |at: Moment| self.env.now().since(at) < options.back_off_max + options.down_after;

@@ -110,7 +110,6 @@ pub struct Telemetry {
 
 impl Telemetry {
     /// Has recorded nothing yet.
-    #[must_use]
     pub fn new(member: &Member) -> Arc<Self> {
         let (log, disks, changes, snapshot, subjects, listings) = Default::default();
         let (histories, repositories) = (SharedByKey(Mutex::default()), SharedByKey(Mutex::default()));
@@ -128,13 +127,11 @@ impl Telemetry {
     }
 
     /// Serves the request of another host.
-    #[must_use]
     pub fn serve(&self, request: &IoHistory) -> Vec<Step> {
         lock(&self.log).steps(request.0)
     }
 
     /// As [`Telemetry::serve`].
-    #[must_use]
     pub fn serve_object(&self, &ObjectHistory(range, subject): &ObjectHistory) -> Vec<Step> {
         let steps = self.serve(&IoHistory(range));
         lock(&self.subjects).select(subject, range, steps)

@@ -25,7 +25,6 @@ const SCSI_WARNING: u64 = 0x0b;
 const ATA_UNREADABLE: [&str; 2] = ["Current_Pending_Sector", "Offline_Uncorrectable"];
 
 /// Interprets the output and the exit status, which is `None` after a signal. A disk passes only if the output says so.
-#[must_use]
 pub fn decode(output: &[u8], exit_status: Option<i32>) -> Smart {
     let Ok(json @ Value::Object(_)) = serde_json::from_slice(output) else {
         return Smart::not_checked("smartctl printed no JSON; version 7.0 or later is required");

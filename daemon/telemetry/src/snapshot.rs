@@ -27,7 +27,6 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Creates the successor of `previous`.
-    #[must_use]
     pub fn new(taken: Moment, facts: Facts, overview: Overview, previous: Option<&Self>) -> Self {
         let mut baselines = previous.map_or_else(Vec::new, |previous| previous.baselines.clone());
         baselines.retain(|(at, _)| taken.since(*at) <= BASELINE_MAX_AGE);
@@ -39,7 +38,6 @@ impl Snapshot {
     }
 
     /// An earlier status to compare counters with, and the time since then.
-    #[must_use]
     pub fn baseline(&self) -> Option<(Duration, &ClusterStatus)> {
         let (at, status) = self.baselines.first().filter(|(at, _)| *at < self.taken)?;
         Some((self.taken.since(*at), status))

@@ -38,7 +38,6 @@ pub struct Allocator {
 
 impl Allocator {
     /// Everything in `area` is free.
-    #[must_use]
     pub fn new(area: Extent) -> Self {
         let mut new = Self::unloaded(area);
         new.load_rest(usize::MAX);
@@ -85,19 +84,16 @@ impl Allocator {
     }
 
     /// Bytes of the area.
-    #[must_use]
     pub fn capacity(&self) -> u64 {
         self.capacity
     }
 
     /// Bytes that can be allocated.
-    #[must_use]
     pub fn free_bytes(&self) -> u64 {
         self.free.runs().bytes()
     }
 
     /// Bytes in use; an estimate while the shard index is being read.
-    #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.capacity - self.free_bytes() - self.discarding_bytes - self.unknown_free_bytes.min(self.unknown.bytes())
     }

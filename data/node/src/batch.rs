@@ -40,7 +40,6 @@ pub struct Layout {
 
 impl Batch {
     /// One copy of the header, in whole sectors.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let payload = postcard::to_vec(&self.appends).unwrap_or_default();
         let mut out = vec![0; FIXED_BYTES];
@@ -58,7 +57,6 @@ impl Batch {
     }
 
     /// Reads the header at the start of `bytes`, and returns its padded length too. `None`: no intact header of this chunk.
-    #[must_use]
     pub fn decode(bytes: &[u8], key: u128) -> Option<(Self, usize)> {
         if !bytes.starts_with(&MAGIC) || u16_at(bytes, 4)? != VERSION || *bytes.get(16..32)? != key.to_le_bytes() {
             return None;
@@ -75,7 +73,6 @@ impl Batch {
     }
 
     /// The layout for a header of `header_bytes`. `None`: the batch would end beyond 4 GiB.
-    #[must_use]
     pub fn layout(&self, header_bytes: usize) -> Option<Layout> {
         let header_bytes = u32::try_from(header_bytes).ok()?;
         let mut position = self.position.checked_add(header_bytes)?;
@@ -90,14 +87,12 @@ impl Batch {
 }
 
 /// The batches of which a chunk has at least one intact header, by their position.
-#[must_use]
 pub fn find(chunk: &[u8], key: u128) -> BTreeMap<u64, Layout> {
     let headers = (0..chunk.len()).step_by(ALIGNMENT).filter_map(|at| Batch::decode(&chunk[at..], key));
     headers.filter_map(|(batch, bytes)| batch.layout(bytes)).map(|layout| (layout.place.offset, layout)).collect()
 }
 
 /// The record that closes a chunk with these batches.
-#[must_use]
 pub fn closing_record(key: u128, batches: BTreeMap<u64, Layout>) -> LogRecord {
     let pieces = batches.into_values().flat_map(|layout| layout.pieces);
     LogRecord::ChunkClosed { key, replicas: pieces.map(|(replica, piece)| (replica, vec![piece])).collect() }

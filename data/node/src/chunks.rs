@@ -66,7 +66,6 @@ pub struct Chunks(pub(crate) BTreeMap<u128, Chunk>);
 
 impl Chunks {
     /// Keys and extents of the chunks whose contents are known only from their headers.
-    #[must_use]
     pub fn open(&self) -> Vec<(u128, Vec<Extent>)> {
         self.0.iter().filter(|(_, chunk)| !chunk.is_closed).map(|(key, chunk)| (*key, chunk.extents.clone())).collect()
     }

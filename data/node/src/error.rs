@@ -6,7 +6,6 @@ use xsan_types::{ClusterId, DeviceId, ErrorKind, format_bytes};
 
 /// Why a device was refused or could not be read.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum NodeOpenError {
     /// No superblock: the device was never formatted.
     #[error("the device is not an XSAN device (no superblock); format it, or name the right one")]
@@ -82,13 +81,11 @@ pub enum NodeOpenError {
 
 impl NodeOpenError {
     /// Whether a shard index made anew from the device would help.
-    #[must_use]
     pub fn blames_index(&self) -> bool {
         matches!(self, Self::Index(IndexError::Engine(_) | IndexError::Damaged) | Self::Overlap { .. })
     }
 
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::NotFormatted => ErrorKind::NotFound,

@@ -92,7 +92,6 @@ impl Device {
 
 impl Node {
     /// The fault of a device that opening it again would clear, once its cause has passed.
-    #[must_use]
     pub fn passing_fault(&self, id: DeviceId) -> Option<PassingFault> {
         let device = self.device(id).ok()?;
         let Faults { disk, index, lasting } = &device.faults;
@@ -104,13 +103,11 @@ impl Node {
     }
 
     /// See [`Node::set_unreadable`].
-    #[must_use]
     pub fn is_unreadable(&self, id: DeviceId) -> bool {
         self.device(id).is_ok_and(|device| device.unreadable.load(Ordering::Relaxed))
     }
 
     /// The incarnation of a device that is open. It changes when the device is reopened.
-    #[must_use]
     pub fn incarnation_of(&self, id: DeviceId) -> Option<Incarnation> {
         self.device(id).ok().map(|device| device.incarnation)
     }

@@ -65,19 +65,16 @@ pub struct Superblock {
 
 impl Superblock {
     /// First byte of the extent area.
-    #[must_use]
     pub fn area_offset(&self) -> u64 {
         (LOG_OFFSET + 2 * self.log_half_bytes).next_multiple_of(UNIT)
     }
 
     /// First byte of a half of the log.
-    #[must_use]
     pub fn half_offset(&self, half: u8) -> u64 {
         LOG_OFFSET + u64::from(half & 1) * self.log_half_bytes
     }
 
     /// Whether the numbers make sense on a device of `bytes`.
-    #[must_use]
     pub fn is_sound(&self, bytes: u64) -> bool {
         self.bytes <= bytes
             && self.bytes >= DEVICE_BYTES_MIN
@@ -89,13 +86,11 @@ impl Superblock {
     }
 
     /// Whether the bytes of a valid copy say that the active half has a [mirror](crate::mirror).
-    #[must_use]
     pub fn has_mirror(bytes: &[u8]) -> bool {
         bytes.get(10).is_some_and(|flags| flags & MIRRORED != 0)
     }
 
     /// The copy's bytes, for a log without a mirror.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         self.encode_with(false)
     }
@@ -137,7 +132,6 @@ impl Superblock {
 
 /// Why bytes are not what was looked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Unreadable {
     /// Something else lies there.
     #[error("not there")]
@@ -208,7 +202,6 @@ pub struct Piece {
 
 impl Piece {
     /// Where it ends in the replica.
-    #[must_use]
     pub fn end(&self) -> u64 {
         u64::from(self.offset) + u64::from(self.bytes)
     }
@@ -232,7 +225,6 @@ pub const SHARD_EXTENTS_MAX: usize = 300;
 
 impl ShardEntry {
     /// The header that makes the shard explain itself (the index can be rebuilt from headers).
-    #[must_use]
     pub fn header(&self, device: DeviceId, shard: ShardId) -> Vec<u8> {
         let payload = postcard::to_vec(&(device, shard, self)).unwrap_or_default();
         let mut out = vec![0; SHARD_HEADER_BYTES];
@@ -285,7 +277,6 @@ pub struct Frame {
 
 impl Frame {
     /// The frame's bytes, whole sectors.
-    #[must_use]
     pub fn encode(&self, device: DeviceId, epoch: u64, sector: u32) -> Vec<u8> {
         self.encode_with(device, epoch, sector, &[])
     }

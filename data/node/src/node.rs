@@ -63,7 +63,6 @@ pub struct NodeConfig {
 
 impl NodeConfig {
     /// A node of `cluster`; memory for I/O comes from `buffers`.
-    #[must_use]
     pub fn new(cluster: ClusterId, node: NodeId, buffers: BufPool) -> Self {
         Self { cluster, node, buffers, awaits_map: false, shares_writes: true, locations: Arc::default() }
     }
@@ -258,14 +257,12 @@ impl Node {
     }
 
     /// The devices that are open.
-    #[must_use]
     pub fn device_ids(&self) -> Vec<DeviceId> {
         self.devices.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
     }
 
     /// The open devices, if all of them show that this is the first process since the host lost power (docs/design/writes.md#power-cuts).
     /// Otherwise none.
-    #[must_use]
     pub fn devices_after_power_loss(&self) -> Vec<(DeviceId, Incarnation)> {
         let devices = self.devices.read().unwrap_or_else(PoisonError::into_inner);
         let restarted = devices.values().map(|device| device.has_lost_power.then_some((device.id, device.incarnation)));
@@ -273,7 +270,6 @@ impl Node {
     }
 
     /// Changes whenever a device is added or removed, or is online again.
-    #[must_use]
     pub fn device_changes(&self) -> watch::Receiver<()> {
         self.added.subscribe()
     }
@@ -299,13 +295,11 @@ impl Node {
     }
 
     /// Its identity.
-    #[must_use]
     pub fn id(&self) -> NodeId {
         self.config.node
     }
 
     /// The cluster that it belongs to.
-    #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.config.cluster
     }
@@ -340,7 +334,6 @@ impl Node {
     }
 
     /// Whether that policy makes a device keep its garbage now.
-    #[must_use]
     pub fn keeps_garbage(&self, device: DeviceId) -> bool {
         self.device(device).is_ok_and(|device| device.keeps_garbage())
     }
@@ -372,7 +365,6 @@ impl Node {
     }
 
     /// What it did since it was opened.
-    #[must_use]
     pub fn counters(&self) -> NodeCounters {
         let mut sum = NodeCounters::default();
         for device in self.all() {
@@ -382,7 +374,6 @@ impl Node {
     }
 
     /// The same of one of its devices.
-    #[must_use]
     pub fn counters_of(&self, device: DeviceId) -> NodeCounters {
         let mut counters = NodeCounters::default();
         if let Ok(device) = self.device(device) {
@@ -392,13 +383,11 @@ impl Node {
     }
 
     /// When the oldest flush or long write began that one of its disks has not answered. Stalled devices are left out.
-    #[must_use]
     pub fn oldest_unanswered(&self) -> Option<xsan_env::Moment> {
         self.responsive().filter_map(|device| device.unanswered.oldest()).min()
     }
 
     /// When the oldest call of a device's shard index was made that is still running.
-    #[must_use]
     pub fn oldest_index_call(&self, device: DeviceId) -> Option<xsan_env::Moment> {
         self.device(device).ok()?.running_index_calls.oldest()
     }
@@ -411,25 +400,21 @@ impl Node {
     }
 
     /// As [`Node::oldest_unanswered`], for one device.
-    #[must_use]
     pub fn oldest_unanswered_of(&self, device: DeviceId) -> Option<xsan_env::Moment> {
         self.device(device).ok()?.unanswered.oldest()
     }
 
     /// The requests of each disk, for the detection of stalls (docs/design/disks.md#stalled-disks).
-    #[must_use]
     pub fn disk_requests(&self) -> BTreeMap<DeviceId, DiskRequests> {
         self.all().iter().map(|device| (device.id, device.activity.requests())).collect()
     }
 
     /// The same for one device.
-    #[must_use]
     pub fn disk_requests_of(&self, id: DeviceId) -> DiskRequests {
         self.device(id).map(|device| device.activity.requests()).unwrap_or_default()
     }
 
     /// How many requests the disk of a device has answered.
-    #[must_use]
     pub fn completed_requests(&self, id: DeviceId) -> u64 {
         self.disk_requests_of(id).iter().map(|kind| kind.completed).sum()
     }
@@ -476,19 +461,16 @@ impl Node {
     }
 
     /// How often a device was opened, or its availability has changed.
-    #[must_use]
     pub fn availability_changes(&self) -> u64 {
         self.availability_changes.load(Ordering::SeqCst)
     }
 
     /// Whether a device refuses calls because its disk is stalled.
-    #[must_use]
     pub fn is_stalled(&self, id: DeviceId) -> bool {
         self.device(id).is_ok_and(|device| device.activity.is_stalled())
     }
 
     /// The open devices. Unlike [`NodeApi::devices`], it includes the stalled ones.
-    #[must_use]
     pub fn statuses(&self) -> Vec<(DeviceStatus, Availability)> {
         self.all().iter().map(|device| (device.status(), device.activity.availability())).collect()
     }
@@ -519,19 +501,16 @@ impl Node {
     }
 
     /// Whether the file system below a device was full at its last write of data.
-    #[must_use]
     pub fn lacks_room(&self, id: DeviceId) -> bool {
         self.device(id).is_ok_and(|device| device.lacks_room.load(Ordering::Relaxed))
     }
 
     /// Whether a device's disk reports that it has no volatile write cache; `None` if the device is not open.
-    #[must_use]
     pub fn is_write_through(&self, id: DeviceId) -> Option<bool> {
         self.device(id).ok().map(|device| device.disk.is_write_through())
     }
 
     /// The pools whose rebuild or move a device has recently held back for guests.
-    #[must_use]
     pub fn throttled_pools(&self) -> std::collections::BTreeSet<PoolId> {
         self.all().iter().flat_map(|device| device.scheduler.throttled_pools()).collect()
     }
@@ -569,7 +548,6 @@ impl Node {
     }
 
     /// Whether a device is open here.
-    #[must_use]
     pub fn has_device(&self, id: DeviceId) -> bool {
         self.device(id).is_ok()
     }

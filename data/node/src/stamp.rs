@@ -60,7 +60,6 @@ impl Stamp {
 }
 
 /// Whether the first bytes of a disk contain a stamp, intact or not.
-#[must_use]
 pub fn is_in(start: &[u8]) -> bool {
     STAMP_OFFSETS.iter().any(|offset| start.get(*offset as usize..).is_some_and(|rest| rest.starts_with(&MAGIC)))
 }
@@ -149,7 +148,6 @@ impl Node {
     }
 
     /// How often a device was given data of a volume since it was opened.
-    #[must_use]
     pub fn data_writes(&self, device: DeviceId) -> u64 {
         self.device(device).map_or(0, |device| device.data_writes())
     }

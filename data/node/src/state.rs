@@ -27,7 +27,6 @@ impl Growing {
     }
 
     /// Counts everything below `contiguous` as complete.
-    #[must_use]
     pub fn from(contiguous: u64) -> Self {
         Self { contiguous, ..Self::default() }
     }
@@ -66,7 +65,6 @@ impl Growing {
 }
 
 /// Device ranges of `offset..offset + bytes` of something that lies over `extents`; `None` if it reaches beyond.
-#[must_use]
 pub fn map_range(extents: &[Extent], mut offset: u64, mut bytes: u64) -> Option<Vec<Extent>> {
     let mut pieces = Vec::with_capacity(1);
     for extent in extents {
@@ -246,7 +244,6 @@ impl State {
     }
 
     /// Device ranges that hold these bytes of a replica, in chunks or in its own extents. `None`: it has no such bytes.
-    #[must_use]
     pub fn locate(&self, id: &ReplicaId, offset: u64, bytes: u64) -> Option<Vec<Extent>> {
         self.chunks.locate(id, &self.replica(id)?.extents, offset, offset.checked_add(bytes)?)
     }
@@ -257,7 +254,6 @@ impl State {
     }
 
     /// Records that make this state out of nothing: what a new log half begins with.
-    #[must_use]
     pub fn snapshot(&self) -> Vec<LogRecord> {
         let mut records = Vec::new();
         for (&(volume, set), member) in &self.members {

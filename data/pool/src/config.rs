@@ -34,7 +34,6 @@ impl WorkLimits {
     const BUDGET_DIVISOR: u64 = 16;
 
     /// The limits of a host with this memory budget and so many workers.
-    #[must_use]
     pub fn new(budget_bytes: u64, workers: usize) -> Self {
         Self { workers: workers.max(1), bytes: (budget_bytes / Self::BUDGET_DIVISOR).max(Self::BYTES_MIN) }
     }
@@ -77,7 +76,6 @@ pub struct PoolConfig {
 
 impl PoolConfig {
     /// The defaults: hedges after 5 ms at the earliest, 128 MiB for seals, two members at least.
-    #[must_use]
     pub fn new(id: PoolId, name: impl Into<String>, scheme: Scheme) -> Self {
         Self {
             id,

@@ -4,7 +4,6 @@ use xsan_types::ErrorKind;
 
 /// Why a map was refused; the pool goes on with the one it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum PoolError {
     /// A pool without placement groups cannot hold segments.
     #[error("the map has no placement groups")]
@@ -23,7 +22,6 @@ pub enum PoolError {
 
 impl PoolError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Invalid
     }

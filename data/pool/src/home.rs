@@ -28,13 +28,11 @@ pub struct Pools(Arc<RwLock<BTreeMap<PoolId, Arc<Pool>>>>);
 
 impl Pools {
     /// One of them.
-    #[must_use]
     pub fn get(&self, id: PoolId) -> Option<Arc<Pool>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
     }
 
     /// All of them.
-    #[must_use]
     pub fn all(&self) -> BTreeMap<PoolId, Arc<Pool>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -64,7 +62,6 @@ pub struct HomeStore {
 
 impl HomeStore {
     /// New data goes to `home`, as the map of version `since` says.
-    #[must_use]
     pub fn new(pools: Pools, home: Arc<Pool>, since: Epoch) -> Self {
         Self {
             pools,
@@ -75,19 +72,16 @@ impl HomeStore {
     }
 
     /// How safe the volume's segments with holes are. It covers all of them once the volume has asked the devices (P7).
-    #[must_use]
     pub fn protection(&self) -> Protection {
         stand_ins::protection(&self.ledger, |pg| Arc::clone(self.of(pg).shared()))
     }
 
     /// The size of those segments that one more loss would destroy, although offline devices count with what they hold.
-    #[must_use]
     pub fn single_copy_bytes(&self) -> u64 {
         stand_ins::single_copy_bytes(&self.ledger, |pg| Arc::clone(self.of(pg).shared()))
     }
 
     /// The space of the volume's known stand-ins, as the amount of data that would fit in their place.
-    #[must_use]
     pub fn stand_in_bytes(&self) -> u64 {
         stand_ins::bytes(&self.ledger, |pg| self.of(pg).shared().scheme().width())
     }

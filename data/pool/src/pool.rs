@@ -179,7 +179,6 @@ impl Pool {
 
     /// Names the devices whose hosts are about to stop, and returns whether that is a change. The caller then tells the volumes:
     /// as a change of the map, it would make all of them check their shards.
-    #[must_use]
     pub fn set_departing(&self, devices: &BTreeSet<DeviceId>) -> bool {
         let mut departing = self.shared.departing.write().unwrap_or_else(PoisonError::into_inner);
         std::mem::replace(&mut *departing, devices.clone()) != *devices
@@ -195,7 +194,6 @@ impl Pool {
     }
 
     /// Whether a device had no space for new data when it was last asked.
-    #[must_use]
     pub fn is_device_full(&self, device: DeviceId) -> bool {
         self.shared.full.devices().contains(&device)
     }
@@ -206,19 +204,16 @@ impl Pool {
     }
 
     /// What is wrong with the bucket.
-    #[must_use]
     pub fn bucket_troubles(&self) -> Troubles {
         self.shared.cold.troubles().clone()
     }
 
     /// The epoch of the map in use.
-    #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.shared.view().epoch
     }
 
     /// Its identity.
-    #[must_use]
     pub fn id(&self) -> PoolId {
         self.shared.config.id
     }
@@ -270,19 +265,16 @@ impl Pool {
     }
 
     /// What people call it.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.shared.config.name
     }
 
     /// The pool's redundancy.
-    #[must_use]
     pub fn scheme(&self) -> Scheme {
         self.shared.config.scheme
     }
 
     /// Counters so far.
-    #[must_use]
     pub fn stats(&self) -> PoolStats {
         self.shared.stats.snapshot()
     }

@@ -102,7 +102,6 @@ pub struct Tier(Arc<Inner>);
 
 impl Tier {
     /// Segments of `cluster` in `objects`.
-    #[must_use]
     pub fn new(env: &Env, objects: Arc<dyn Objects>, cluster: ClusterId, registry: &Registry, pool: &str) -> Self {
         let (pieces, counters) = (Pieces::new(env, pieces::KEPT_FOR), Counters::new(registry, pool));
         let (reads, missing) = Default::default();
@@ -110,13 +109,11 @@ impl Tier {
     }
 
     /// Since when reads have failed or waited without a response, and why.
-    #[must_use]
     pub fn read_trouble(&self) -> Option<(Moment, String)> {
         self.0.reads.trouble(self.0.env.now())
     }
 
     /// What was asked of it so far.
-    #[must_use]
     pub fn requests(&self) -> Requests {
         let Counters { puts, gets, lists, deletes, put_bytes, get_bytes } = &self.0.counters;
         Requests {
@@ -131,7 +128,6 @@ impl Tier {
 }
 
 /// What a server says is printed: no more of it than people read, on one line.
-#[must_use]
 pub fn words(error: StoreError) -> String {
     error.to_string().chars().map(|one| if one.is_control() { ' ' } else { one }).take(WORDS_MAX).collect()
 }

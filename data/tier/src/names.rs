@@ -21,7 +21,6 @@ pub(crate) fn of_mark(cluster: ClusterId) -> String {
 }
 
 /// What the names of a cluster's probes begin with.
-#[must_use]
 pub fn probe_prefix(cluster: ClusterId) -> String {
     of_cluster(cluster) + "probe-"
 }

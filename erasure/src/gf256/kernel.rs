@@ -35,7 +35,6 @@ impl Kernel {
     }
 
     /// Whether this processor can run it.
-    #[must_use]
     pub fn is_available(self) -> bool {
         match self {
             #[cfg(target_arch = "x86_64")]

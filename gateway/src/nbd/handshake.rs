@@ -19,7 +19,6 @@ use std::sync::Arc;
 pub const GREETING_BYTES: usize = 18;
 
 /// What the server sends first: fixed newstyle, and no zeroes if the client likes.
-#[must_use]
 pub fn greeting() -> [u8; GREETING_BYTES] {
     let mut bytes = [0; GREETING_BYTES];
     bytes[..8].copy_from_slice(&INIT_MAGIC.to_be_bytes());
@@ -133,7 +132,6 @@ pub struct Handshake {
 
 impl Handshake {
     /// A fresh negotiation.
-    #[must_use]
     pub fn new(tls: TlsMode) -> Self {
         Self { tls, encrypted: false, fixed: false, no_zeroes: false, structured: false, extended: false, chosen: None }
     }
@@ -149,7 +147,6 @@ impl Handshake {
     }
 
     /// Whether the connection is encrypted.
-    #[must_use]
     pub fn encrypted(&self) -> bool {
         self.encrypted
     }
@@ -202,7 +199,6 @@ impl Handshake {
     }
 
     /// The reply to an option whose data is too long to be looked at; the data has been thrown away.
-    #[must_use]
     pub fn too_big(&self, code: u32) -> Step {
         match code {
             _ if !self.fixed => Step::Close,
@@ -282,7 +278,6 @@ impl Handshake {
     }
 
     /// The answer to LIST: names with descriptions. Names that need TLS are left out before it.
-    #[must_use]
     pub fn list_reply(&self, exports: &[(String, String)]) -> Vec<u8> {
         let mut bytes = Vec::new();
         for (name, description) in exports.iter().filter(|(name, _)| !self.only_encrypted(name)) {
@@ -297,7 +292,6 @@ impl Handshake {
     }
 
     /// The answer to INFO and GO.
-    #[must_use]
     pub fn info_reply(&self, query: &InfoQuery, found: Result<&ExportInfo, Absent>) -> Vec<u8> {
         let code = if query.go { option::GO } else { option::INFO };
         let mut bytes = Vec::new();
@@ -341,7 +335,6 @@ impl Handshake {
     }
 
     /// The answer to EXPORT_NAME.
-    #[must_use]
     pub fn export_name_reply(&self, name: &str, export: &ExportInfo) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(134);
         bytes.extend(export.size.to_be_bytes());
@@ -400,7 +393,6 @@ impl Handshake {
     }
 
     /// What the transmission goes by. `name`: the export's name as the client sent it.
-    #[must_use]
     pub fn rules(&self, name: &str, export: &ExportInfo) -> Rules {
         Rules {
             style: self.style(),

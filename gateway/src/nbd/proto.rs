@@ -231,7 +231,6 @@ pub enum Errno {
 
 impl Errno {
     /// What a client is told of an error; `None`: nothing, its connection ends.
-    #[must_use]
     pub fn of(error: crate::ExportError) -> Option<Self> {
         use crate::ExportError as E;
         match error {
@@ -259,7 +258,6 @@ pub enum Style {
 
 impl Style {
     /// Bytes of a request header.
-    #[must_use]
     pub fn request_bytes(self) -> usize {
         match self {
             Style::Simple | Style::Structured => 28,
@@ -268,7 +266,6 @@ impl Style {
     }
 
     /// Whether replies may be chunks.
-    #[must_use]
     pub fn chunked(self) -> bool {
         self != Style::Simple
     }
@@ -311,7 +308,6 @@ impl<'a> Reader<'a> {
 }
 
 /// A string of the protocol: UTF-8, no NUL, at most [`STRING_BYTES_MAX`] bytes; else `None`.
-#[must_use]
 pub fn string(bytes: &[u8]) -> Option<&str> {
     if bytes.len() > STRING_BYTES_MAX || bytes.contains(&0) {
         return None;
@@ -395,7 +391,6 @@ impl UnverifiedRequest {
     }
 
     /// Whether flag `bit` of [`command_flag`] is set.
-    #[must_use]
     pub fn has(&self, bit: u16) -> bool {
         self.flags & bit != 0
     }
@@ -404,7 +399,6 @@ impl UnverifiedRequest {
     ///
     /// A write always has one. With extended headers its flag must say so, but QEMU (10.0 at least) sends writes
     /// without the flag and with the payload; a write without payload means nothing, so nothing is lost by taking it.
-    #[must_use]
     pub fn payload_bytes(&self, style: Style) -> u64 {
         let carries = match style {
             Style::Simple | Style::Structured => self.command == command::WRITE,
@@ -414,7 +408,6 @@ impl UnverifiedRequest {
     }
 
     /// The header's bytes; used by clients and tests.
-    #[must_use]
     pub fn encode(&self, style: Style) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(32);
         let extended = style == Style::Extended;

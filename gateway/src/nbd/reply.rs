@@ -48,13 +48,11 @@ pub struct Output {
 
 impl Output {
     /// Bytes queued and not yet sent.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.bytes
     }
 
     /// Whether everything was sent.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
     }
@@ -133,7 +131,6 @@ impl Output {
     }
 
     /// All queued bytes; for tests.
-    #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
         let mut copy = Vec::with_capacity(self.bytes);
         for part in &self.parts {
@@ -316,7 +313,6 @@ fn piece_bytes(piece: &ReadPiece) -> u64 {
 }
 
 /// Whether an export's answer to a read has exactly the bytes asked for.
-#[must_use]
 pub fn pieces_fit(pieces: &[ReadPiece], length: u32) -> bool {
     let total = pieces.iter().try_fold(0u64, |sum, piece| sum.checked_add(piece_bytes(piece)));
     total == Some(u64::from(length))
@@ -333,7 +329,6 @@ pub struct Map {
 
 impl Map {
     /// Of the allocation.
-    #[must_use]
     pub fn of_allocation(extents: &[StatusExtent]) -> Self {
         let state = |extent: &StatusExtent| {
             let state = if extent.hole { state::HOLE } else { 0 } | if extent.zero { state::ZERO } else { 0 };
@@ -343,7 +338,6 @@ impl Map {
     }
 
     /// Of what has changed.
-    #[must_use]
     pub fn of_changes(extents: &[ChangedExtent]) -> Self {
         let state = |extent: &ChangedExtent| (extent.length, if extent.changed { state::DIRTY } else { 0 });
         Self { id: CONTEXT_CHANGES_ID, runs: extents.iter().map(state).collect() }

@@ -259,7 +259,6 @@ pub const SWALLOW_MAX: u64 = 2 * PAYLOAD_ALWAYS as u64;
 
 /// Decides about the payload: that of a refused request is swallowed so that the stream stays in step, unless it is
 /// large enough to be an attack.
-#[must_use]
 pub fn payload_plan(request: &UnverifiedRequest, accepted: bool, rules: &Rules) -> PayloadPlan {
     let bytes = request.payload_bytes(rules.style);
     let bound = u64::from(rules.payload_max.max(PAYLOAD_ALWAYS));
@@ -306,7 +305,6 @@ pub struct Input {
 
 impl Input {
     /// An input without bytes.
-    #[must_use]
     pub fn new(style: Style, pool: BufPool) -> Self {
         let buffer = pool.get(BUFFER_LOW);
         Self {
@@ -453,7 +451,6 @@ impl Input {
     }
 
     /// Whether nothing of a request has come yet.
-    #[must_use]
     pub fn is_between(&self) -> bool {
         matches!(self.taking, Taking::Header) && self.start == self.end
     }

@@ -139,7 +139,6 @@ impl Guest {
 
 impl VirtioDisk {
     /// The connection ends. The guest has its memory, and what is under way.
-    #[must_use]
     pub fn disconnect(self) -> Guest {
         self.stream.cut();
         self.guest
@@ -210,7 +209,6 @@ impl VirtioDisk {
     }
 
     /// What a read has brought.
-    #[must_use]
     pub fn data(&self, slot: u16, length: usize) -> Vec<u8> {
         let mut data = vec![0; length];
         let place = DATA + DATA_BYTES_MAX * usize::from(slot);

@@ -65,7 +65,6 @@ impl Queue {
     }
 
     /// The process's queue for a resource that has no owner to keep one, such as a path or a host name.
-    #[must_use]
     pub fn named(name: &str) -> Self {
         let mut all = BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, queue| queue.strong_count() > 0);

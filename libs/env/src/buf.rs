@@ -176,14 +176,12 @@ struct Pools {
 impl BufPool {
     /// A pool whose arena (registered with io_uring when the memlock limit allows) has about `arena_bytes`; 0 means heap
     /// only. At most `heap_keep` bytes of heap memory per class are kept for reuse.
-    #[must_use]
     pub fn new(arena_bytes: usize, heap_keep: usize) -> Self {
         let common = Shared::new(arena_bytes, heap_keep, None);
         Self(Arc::new(Pools { common, workers: Box::default(), worker_arena_bytes: 0 }))
     }
 
     /// As [`BufPool::new`], with the memory divided among the workers of `env`. An arena has at least 8 MiB.
-    #[must_use]
     pub fn for_workers(env: &Env, arena_bytes: usize, heap_keep: usize) -> Self {
         let Some(share) = arena_bytes.checked_div(env.workers()) else { return Self::new(arena_bytes, heap_keep) };
         Self(Arc::new(Pools {
@@ -207,7 +205,6 @@ impl BufPool {
     }
 
     /// Start and length of the calling thread's arena, for registration with the kernel; `None` when there is none.
-    #[must_use]
     pub fn arena(&self) -> Option<(NonNull<u8>, usize)> {
         let pool = self.local();
         (pool.arena_bytes > 0).then_some((pool.arena, pool.arena_bytes))
@@ -215,7 +212,6 @@ impl BufPool {
 
     /// A buffer of exactly `len` bytes with undefined (but initialised) content, aligned to 4096. Its memory is that of
     /// the smallest class that fits.
-    #[must_use]
     pub fn get(&self, len: usize) -> BufMut {
         let Some(class) = CLASSES.iter().position(|&bytes| len <= bytes) else { return BufMut::heap(len) };
         let home = self.local();
@@ -225,7 +221,6 @@ impl BufPool {
     }
 
     /// Like [`BufPool::get`], filled with zeroes.
-    #[must_use]
     pub fn get_zeroed(&self, len: usize) -> BufMut {
         let mut buf = self.get(len);
         buf.fill(0);
@@ -233,7 +228,6 @@ impl BufPool {
     }
 
     /// A pooled copy of `bytes`.
-    #[must_use]
     pub fn copy_of(&self, bytes: &[u8]) -> Buf {
         let mut buf = self.get(bytes.len());
         buf.copy_from_slice(bytes);
@@ -250,7 +244,6 @@ pub struct BufMut {
 
 impl BufMut {
     /// Page-aligned zeroed heap memory outside every pool.
-    #[must_use]
     pub fn heap(len: usize) -> Self {
         let bytes = len.max(1);
         let region = Region { start: allocate(bytes), len: bytes, home: None, in_arena: false };
@@ -276,7 +269,6 @@ impl BufMut {
     }
 
     /// Makes the bytes read-only and shareable.
-    #[must_use]
     pub fn freeze(self) -> Buf {
         Buf { region: Some(self.region), offset: self.offset, len: self.len }
     }
@@ -313,13 +305,11 @@ pub struct Buf {
 
 impl Buf {
     /// No bytes.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// A heap copy; for tests and small control data.
-    #[must_use]
     pub fn copied(bytes: &[u8]) -> Self {
         let mut buf = BufMut::heap(bytes.len());
         buf.copy_from_slice(bytes);
@@ -330,7 +320,6 @@ impl Buf {
     ///
     /// # Panics
     /// When the range is not inside.
-    #[must_use]
     pub fn slice(&self, range: impl RangeBounds<usize>) -> Buf {
         let from = match range.start_bound() {
             Bound::Included(&at) => at,
@@ -362,7 +351,6 @@ impl Buf {
     }
 
     /// Whether start and length are multiples of `sector`: what direct I/O asks of a buffer.
-    #[must_use]
     pub fn is_aligned(&self, sector: usize) -> bool {
         (self.as_ptr() as usize).is_multiple_of(sector) && self.len.is_multiple_of(sector)
     }

@@ -61,7 +61,6 @@ impl Coalescer {
     }
 
     /// Whether output is held back. The task is then woken without any other event.
-    #[must_use]
     pub fn is_waiting(&self) -> bool {
         self.state == State::Waiting
     }

@@ -22,7 +22,6 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 static SPARE: Mutex<Option<File>> = Mutex::new(None);
 
 /// The number of files that this process may open. It is read at each call, so `prlimit` affects a running daemon.
-#[must_use]
 pub fn limit() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)
 }
@@ -78,13 +77,11 @@ pub enum Purpose {
 
 impl Purpose {
     /// Whether this purpose may keep the descriptor.
-    #[must_use]
     pub fn may_keep(self, descriptor: RawFd) -> bool {
         usize::try_from(descriptor).is_ok_and(|number| number < self.limit())
     }
 
     /// It may keep the descriptors below this number.
-    #[must_use]
     pub fn limit(self) -> usize {
         let eighths = match self {
             Self::NewClient => 5,
@@ -124,7 +121,6 @@ pub static METRICS: Refusals = Refusals::new("metrics");
 pub(crate) static ANY: Refusals = Refusals::new("any");
 
 /// The number of refusals of each service since the process started.
-#[must_use]
 pub fn refusals() -> [(&'static str, u64); 5] {
     [&CLIENTS, &PEERS, &ADMIN, &METRICS, &ANY].map(|one| (one.service, one.count.load(Ordering::Relaxed)))
 }

@@ -9,7 +9,6 @@ use xsan_types::ErrorKind;
 
 /// The typed cause inside an [`io::Error`] of this crate.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum EnvError {
     /// A disk request failed.
     #[error("{operation} of {bytes} bytes at {offset} on {disk}: {source}")]
@@ -71,7 +70,6 @@ pub enum EnvError {
 
 impl EnvError {
     /// Wraps the error so that its [`io::ErrorKind`] stays that of the cause.
-    #[must_use]
     pub fn into_io(self) -> io::Error {
         let kind = match &self {
             Self::Disk { source, .. } | Self::File { source, .. } => source.kind(),
@@ -84,7 +82,6 @@ impl EnvError {
 }
 
 /// The operating system's number behind an error, if there is one.
-#[must_use]
 pub fn errno(error: &io::Error) -> Option<i32> {
     if let Some(number) = error.raw_os_error() {
         return Some(number);
@@ -96,7 +93,6 @@ pub fn errno(error: &io::Error) -> Option<i32> {
 }
 
 /// What the caller can do about an error of a disk, file or socket.
-#[must_use]
 pub fn kind(error: &io::Error) -> ErrorKind {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => ErrorKind::NoSpace,

@@ -58,13 +58,11 @@ impl<M, F> Default for InFlight<M, F> {
 
 impl<M, F: Future + Unpin> InFlight<M, F> {
     /// Futures under way.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
     /// Whether none is under way.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

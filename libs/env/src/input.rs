@@ -61,7 +61,6 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
 
 /// Undoes what web pages and word processors do to pasted text: typographic quotes and spaces become ASCII, and invisible
 /// characters are removed. The result is the only copy, so the caller can erase a secret.
-#[must_use]
 pub fn plain(text: &str) -> String {
     let plain = |c: char| match c {
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => None,
@@ -77,7 +76,6 @@ pub fn plain(text: &str) -> String {
 
 /// A token or key that XSAN has generated, as it was typed, pasted or saved. It contains no white space and no quotes, so those
 /// were added by a mail program or a person.
-#[must_use]
 pub fn token(text: &str) -> String {
     let mut token = plain(text);
     // `$(cat FILE)` keeps the byte order mark of UTF-16, which then is not valid UTF-8.
@@ -94,7 +92,6 @@ pub fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
 }
 
 /// The `NAME=VALUE` lines of an environment file. `export`, quotes, comments and spaces around `=` are accepted.
-#[must_use]
 pub fn variables(text: &str) -> Vec<(String, String)> {
     let variable = |line: &str| {
         let (name, value) = line.split_once('=').filter(|_| !line.trim_start().starts_with(['#', ';']))?;
@@ -110,7 +107,6 @@ pub fn variables(text: &str) -> Vec<(String, String)> {
 /// Reads the answer to a prompt from standard input, without surrounding white space.
 ///
 /// Returns `None` at the end of input, after an error, or if the line is too long. Callers treat that as "no".
-#[must_use]
 pub fn answer() -> Option<String> {
     answer_from(io::stdin().lock())
 }

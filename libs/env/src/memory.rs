@@ -95,7 +95,6 @@ impl MemoryDisk {
     ///
     /// # Panics
     /// When `bytes` is not a multiple of `sector`, or `sector` is neither 512 nor 4096.
-    #[must_use]
     pub fn new(bytes: u64, sector: u32) -> Self {
         Self::build("memory", bytes, sector, None)
     }
@@ -133,7 +132,6 @@ impl MemoryDisk {
     }
 
     /// A handle for one process: dead after the next crash. It starts unpoisoned only after one.
-    #[must_use]
     pub fn open(&self) -> Arc<dyn Disk> {
         let crashes = self.state().crashes;
         Arc::new(Opened { disk: self.clone(), crashes })
@@ -231,19 +229,16 @@ impl MemoryDisk {
     }
 
     /// Requests that were started and have not completed.
-    #[must_use]
     pub fn in_flight(&self) -> usize {
         self.state().in_flight.len()
     }
 
     /// What was asked of the disk since it was made (also what failed).
-    #[must_use]
     pub fn counters(&self) -> Counters {
         self.state().counters
     }
 
     /// Reads past all faults and counters.
-    #[must_use]
     pub fn peek(&self, offset: u64, bytes: usize) -> Vec<u8> {
         let mut out = vec![0; bytes];
         self.state().media.current().read(offset, &mut out);
@@ -256,7 +251,6 @@ impl MemoryDisk {
     }
 
     /// Bytes of memory behind the pages written so far.
-    #[must_use]
     pub fn resident_bytes(&self) -> u64 {
         self.state().media.current().resident_bytes()
     }

@@ -22,7 +22,6 @@ pub struct Counter(Arc<AtomicU64>);
 
 impl Counter {
     /// A counter outside any registry.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -38,7 +37,6 @@ impl Counter {
     }
 
     /// The sum so far.
-    #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -50,7 +48,6 @@ pub struct Gauge(Arc<AtomicI64>);
 
 impl Gauge {
     /// A gauge outside any registry.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -66,7 +63,6 @@ impl Gauge {
     }
 
     /// The value now.
-    #[must_use]
     pub fn get(&self) -> i64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -91,7 +87,6 @@ impl Default for Histogram {
 
 impl Histogram {
     /// A histogram outside any registry.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -105,7 +100,6 @@ impl Histogram {
     }
 
     /// What was counted so far (not one instant: counts that come meanwhile may be in or not).
-    #[must_use]
     pub fn snapshot(&self) -> Distribution {
         let mut counts: Vec<u64> = self.0.counts.iter().map(|count| count.load(Ordering::Relaxed)).collect();
         counts.truncate(counts.iter().rposition(|&count| count > 0).map_or(0, |last| last + 1));
@@ -125,7 +119,6 @@ pub struct Distribution {
 
 impl Distribution {
     /// Number of times.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.up_to(self.counts.len())
     }
@@ -136,13 +129,11 @@ impl Distribution {
     }
 
     /// Mean of the times; 0 without any.
-    #[must_use]
     pub fn mean(&self) -> u64 {
         self.sum.checked_div(self.count()).unwrap_or(0)
     }
 
     /// An upper bound of the time in which `percent` of them lie: the end of its bucket.
-    #[must_use]
     pub fn percentile(&self, percent: u64) -> u64 {
         let wanted = (u128::from(self.count()) * u128::from(percent.min(100))).div_ceil(100);
         let is_it = |bucket: &usize| self.counts[*bucket] > 0 && u128::from(self.up_to(bucket + 1)) >= wanted;
@@ -165,7 +156,6 @@ fn bucket_end(bucket: usize) -> u64 {
 
 /// A value in a [`Sample`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Value {
     /// Of a counter.
     Counter(u64),
@@ -177,7 +167,6 @@ pub enum Value {
 
 impl Value {
     /// Prometheus' word for the kind.
-    #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Counter(_) => "counter",
@@ -188,7 +177,6 @@ impl Value {
 }
 
 /// The name of a metric with labels, whose values may be any text.
-#[must_use]
 pub fn labelled(family: &str, labels: &[(&str, &str)]) -> String {
     let escape = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     let labels: Vec<String> = labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escape(value))).collect();
@@ -223,7 +211,6 @@ pub struct Registry(Arc<Mutex<BTreeMap<String, Entry>>>);
 
 impl Registry {
     /// An empty registry.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -287,7 +274,6 @@ impl Registry {
     }
 
     /// All metrics, sorted by name.
-    #[must_use]
     pub fn snapshot(&self) -> Vec<Sample> {
         let sample = |(name, entry): (&String, &Entry)| {
             let value = match &entry.metric {
@@ -301,14 +287,12 @@ impl Registry {
     }
 
     /// All metrics in the Prometheus text format.
-    #[must_use]
     pub fn prometheus(&self) -> String {
         render(&self.snapshot())
     }
 }
 
 /// Samples in the Prometheus text format (version 0.0.4).
-#[must_use]
 pub fn render(samples: &[Sample]) -> String {
     let mut out = String::new();
     let mut families: Vec<(&str, &str, &Sample)> = samples.iter().map(split).collect();

@@ -100,7 +100,6 @@ impl Stream {
     }
 
     /// Two connected ends; each direction holds up to `bytes`.
-    #[must_use]
     pub fn memory_pair(bytes: usize) -> (Self, Self) {
         let (one, other) = Pipe::pair(bytes);
         (Self::Memory(one), Self::Memory(other))
@@ -132,7 +131,6 @@ impl Stream {
 
     /// Who is at the other end, for logs and `list connections`: `tcp:10.0.0.7:41234`, `unix:pid=12,uid=0`, `memory`.
     /// A process that this PID namespace cannot see has the PID 0, and `,pidfd=ID` follows if the kernel identifies it.
-    #[must_use]
     pub fn peer(&self) -> String {
         match self {
             Self::Tcp(stream) => stream.peer_addr().map_or_else(|_| "tcp:?".into(), |address| format!("tcp:{address}")),
@@ -153,19 +151,16 @@ impl Stream {
     }
 
     /// Whether the kernel cannot name the process behind a unix socket to this one: they are in different containers.
-    #[must_use]
     pub fn hides_process(&self) -> bool {
         matches!(self, Self::Unix(stream) if !stream.peer_cred().is_ok_and(|peer| peer.pid().is_some_and(|pid| pid > 0)))
     }
 
     /// Whether both ends are on this host, so that a dead peer is noticed at once (P12).
-    #[must_use]
     pub fn is_local(&self) -> bool {
         !matches!(self, Self::Tcp(_))
     }
 
     /// The socket's descriptor, for options; memory pipes have none.
-    #[must_use]
     pub fn descriptor(&self) -> Option<RawFd> {
         match self {
             Self::Tcp(stream) => Some(stream.as_raw_fd()),
@@ -175,7 +170,6 @@ impl Stream {
     }
 
     /// Whether keeping this connection leaves the reserve of descriptors intact.
-    #[must_use]
     pub fn may_be_kept(&self, purpose: Purpose) -> bool {
         self.descriptor().is_none_or(|descriptor| purpose.may_keep(descriptor))
     }

@@ -50,7 +50,6 @@ impl Family {
 ///
 /// # Panics
 /// The value has 64 KiB or more.
-#[must_use]
 pub fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).expect("a short attribute");
     let mut bytes = [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat();

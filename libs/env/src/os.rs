@@ -53,13 +53,11 @@ impl OsRuntime {
     ///
     /// # Panics
     /// Outside a tokio runtime, or when the host has no boot id.
-    #[must_use]
     pub fn current() -> Env {
         Self::new(Handle::current()).expect("the host has a boot id").into_env()
     }
 
     /// The handle on the world.
-    #[must_use]
     pub fn into_env(self) -> Env {
         Env::new(Arc::new(self))
     }

@@ -118,7 +118,6 @@ impl IoDriver {
     }
 
     /// `uring` or `threads`.
-    #[must_use]
     pub fn backend(&self) -> &'static str {
         if self.engines.common.is_some() { "uring" } else { "threads" }
     }

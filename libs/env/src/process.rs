@@ -39,14 +39,12 @@ impl Process {
     }
 
     /// The IDs of all processes that `/proc` shows.
-    #[must_use]
     pub fn ids() -> Vec<i32> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
     /// The inverse of `to_string`.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let [boot, namespace, pid, started] = text.split(':').collect::<Vec<_>>()[..] else { return None };
         let pid = Pid::from_raw(pid.parse::<i32>().ok()?.max(0))?;
@@ -54,13 +52,11 @@ impl Process {
     }
 
     /// Whether both have run in the same boot of one machine, and in one PID namespace.
-    #[must_use]
     pub fn is_beside(&self, other: &Self) -> bool {
         (&self.boot, self.namespace) == (&other.boot, other.namespace)
     }
 
     /// Whether it still runs; `None` if that is not certain.
-    #[must_use]
     pub fn is_running(&self) -> Option<bool> {
         let (boot, namespace) = scope()?;
         if boot != self.boot {
@@ -78,7 +74,6 @@ impl Process {
     }
 
     /// Its command line; empty if that cannot be read. Blocks while the process changes its memory map.
-    #[must_use]
     pub fn arguments(&self) -> Vec<String> {
         let bytes = fs::read(format!("/proc/{}/cmdline", self.pid.as_raw_nonzero())).unwrap_or_default();
         String::from_utf8_lossy(&bytes).split_terminator('\0').map(str::to_owned).collect()

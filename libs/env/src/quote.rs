@@ -3,7 +3,6 @@
 use std::ffi::OsStr;
 
 /// One argument of a shell command. Ordinary names and paths are returned unchanged.
-#[must_use]
 pub fn shell(word: impl AsRef<OsStr>) -> String {
     let word = word.as_ref().to_string_lossy();
     let quoted = shlex::Quoter::new().allow_nul(true).quote(&word);
@@ -11,7 +10,6 @@ pub fn shell(word: impl AsRef<OsStr>) -> String {
 }
 
 /// The value of an XML attribute. Returns `None` if the text has a character that XML 1.0 cannot represent.
-#[must_use]
 pub fn xml(text: &str) -> Option<String> {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {

@@ -20,13 +20,11 @@ pub struct Moment(pub u64);
 
 impl Moment {
     /// Time passed since `earlier`; zero if it lies in the future.
-    #[must_use]
     pub fn since(self, earlier: Moment) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
     /// This moment plus `duration`.
-    #[must_use]
     pub fn after(self, duration: Duration) -> Moment {
         Moment(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
@@ -102,7 +100,6 @@ impl fmt::Debug for Env {
 
 impl Env {
     /// Wraps a world.
-    #[must_use]
     pub fn new(runtime: Arc<dyn Runtime>) -> Self {
         Self(runtime)
     }
@@ -126,43 +123,36 @@ impl Env {
     }
 
     /// Whether its tasks move as soon as they are not pinned. The task that unpins them is polled again after the move.
-    #[must_use]
     pub fn is_moving(&self) -> bool {
         self.0.is_moving()
     }
 
     /// See [`Runtime::now`].
-    #[must_use]
     pub fn now(&self) -> Moment {
         self.0.now()
     }
 
     /// See [`Runtime::wall_millis`].
-    #[must_use]
     pub fn wall_millis(&self) -> u64 {
         self.0.wall_millis()
     }
 
     /// See [`Runtime::hardware_millis`].
-    #[must_use]
     pub fn hardware_millis(&self) -> u64 {
         self.0.hardware_millis()
     }
 
     /// 64 random bits.
-    #[must_use]
     pub fn random(&self) -> u64 {
         self.0.random()
     }
 
     /// 128 random bits, for identities and tokens.
-    #[must_use]
     pub fn random_u128(&self) -> u128 {
         u128::from(self.0.random()) << 64 | u128::from(self.0.random())
     }
 
     /// See [`Runtime::boot_id`].
-    #[must_use]
     pub fn boot_id(&self) -> u128 {
         self.0.boot_id()
     }

@@ -60,7 +60,6 @@ impl Scratch {
     }
 
     /// The word at `index`, which is below [`WORDS`].
-    #[must_use]
     pub fn load(&self, index: usize) -> u64 {
         self.word(index).load(Ordering::Acquire)
     }

@@ -108,7 +108,6 @@ impl SharedFile {
     }
 
     /// Whether it can never become shorter. Else who reads memory that it had would be ended by the kernel.
-    #[must_use]
     pub fn cannot_shrink(&self) -> bool {
         rustix::fs::fcntl_get_seals(&self.0).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
     }
@@ -139,7 +138,6 @@ pub struct SharedMemory(MmapRegion<()>);
 
 impl SharedMemory {
     /// Bytes of it.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.0.len()
     }

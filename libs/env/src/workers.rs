@@ -62,7 +62,6 @@ type Assigned = [usize; 4];
 
 /// The load of one worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct WorkerLoad {
     /// The NUMA node to which it is restricted.
     pub numa_node: Option<usize>,
@@ -77,7 +76,6 @@ pub struct WorkerLoad {
 }
 
 /// The number of workers that uses all CPUs, given the affinity mask and the cgroup's CPU quota.
-#[must_use]
 pub fn default_count() -> usize {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     cpus.min(crate::descriptors::limit() / FILES_PER_WORKER).clamp(1, WORKERS_MAX)
@@ -326,13 +324,11 @@ fn keep_driver_armed(deadline: Instant) {
 
 impl Env {
     /// The number of workers; 0 if all tasks share one runtime.
-    #[must_use]
     pub fn workers(&self) -> usize {
         self.placement().map_or(0, |placement| placement.group.workers.len())
     }
 
     /// The number of the worker that runs the caller.
-    #[must_use]
     pub fn current_worker(&self) -> Option<usize> {
         self.placement()?.group.current()
     }
@@ -410,7 +406,6 @@ impl Env {
     }
 
     /// The load of each worker, by number.
-    #[must_use]
     pub fn worker_loads(&self) -> Vec<WorkerLoad> {
         let Some(Placement { group, .. }) = self.placement() else { return Vec::new() };
         let load = |(worker, assigned): (&Worker, &Assigned)| WorkerLoad {

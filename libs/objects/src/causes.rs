@@ -13,13 +13,11 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 }
 
 /// The text of the innermost cause.
-#[must_use]
 pub fn root_cause(error: &(dyn Error + 'static)) -> String {
     causes(error).last().unwrap_or(error).to_string()
 }
 
 /// What is wrong and what to do, if TLS has caused the error. `ca_setting` is where the user names a CA.
-#[must_use]
 pub fn tls_fault(error: &(dyn Error + 'static), ca_setting: &str) -> Option<String> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     use rustls::Error::{InvalidCertificate, InvalidMessage};

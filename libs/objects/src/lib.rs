@@ -39,13 +39,11 @@ pub struct StoreError {
 
 impl StoreError {
     /// Whether the object is in an archive storage class, and must be restored before it can be read.
-    #[must_use]
     pub fn is_archived(&self) -> bool {
         remote::refusal(&*self.source).is_some_and(s3::Refusal::is_of_archive)
     }
 
     /// Whether the server has sent an incomplete or endless listing.
-    #[must_use]
     pub fn is_bad_listing(&self) -> bool {
         remote::bad_listing(&*self.source).is_some()
     }
@@ -77,7 +75,6 @@ pub struct Unfinished {
 
 impl Unfinished {
     /// Whether its writer is dead, even on a file system without locks: no write of an object pauses for a day.
-    #[must_use]
     pub fn is_stale(&self) -> bool {
         self.idle > Some(Duration::from_secs(24 * 3600))
     }

@@ -47,7 +47,6 @@ pub enum Place {
 
 /// Why a place cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PlaceError {
     /// Another scheme than `s3://`.
     #[error("{0:?} is neither s3://BUCKET/PREFIX nor a directory; a network share must be mounted first")]
@@ -87,13 +86,11 @@ pub enum PlaceError {
 
 impl PlaceError {
     /// What the caller can do about it.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         if matches!(self, Self::Stalled(_)) { ErrorKind::Unavailable } else { ErrorKind::Invalid }
     }
 
     /// What the user can do about it, unless the message says so.
-    #[must_use]
     pub fn advice(&self) -> Option<String> {
         Some(match self {
             Self::Variable(name) => format!("export {name}=…"),
@@ -167,7 +164,6 @@ impl Place {
     }
 
     /// A store that is opened on first use, and does not retry requests. For callers that must report a failure soon.
-    #[must_use]
     pub fn open_lazily(&self, env: &Env) -> Arc<dyn Objects> {
         Arc::new(Lazy::new(env, self))
     }

@@ -37,7 +37,6 @@ pub struct Lock {
 
 impl Lock {
     /// Whether it is at least as long and as strict as `other`.
-    #[must_use]
     pub fn covers(self, other: Self) -> bool {
         self.mode >= other.mode && self.until >= other.until
     }

@@ -9,7 +9,6 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Starts at the front of `bytes`.
     #[inline]
-    #[must_use]
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }
@@ -71,7 +70,6 @@ impl<'a> Reader<'a> {
 
     /// The unread bytes.
     #[inline]
-    #[must_use]
     pub fn rest(self) -> &'a [u8] {
         self.rest
     }
@@ -84,28 +82,24 @@ impl<'a> Reader<'a> {
 
 /// The `N` bytes at offset `at`.
 #[inline]
-#[must_use]
 pub fn array_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
 
 /// The `u16` at offset `at`.
 #[inline]
-#[must_use]
 pub fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     array_at(bytes, at).map(u16::from_le_bytes)
 }
 
 /// The `u32` at offset `at`.
 #[inline]
-#[must_use]
 pub fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     array_at(bytes, at).map(u32::from_le_bytes)
 }
 
 /// The `u64` at offset `at`.
 #[inline]
-#[must_use]
 pub fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     array_at(bytes, at).map(u64::from_le_bytes)
 }

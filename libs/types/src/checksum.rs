@@ -15,7 +15,6 @@ impl fmt::Display for Crc32c {
 }
 
 /// CRC-32C of `bytes` (iSCSI polynomial, reflected, initial and final xor all ones): `"123456789"` gives `e3069283`.
-#[must_use]
 pub fn crc32c(bytes: &[u8]) -> Crc32c {
     Crc32c(crc_fast::crc32_iscsi(bytes))
 }

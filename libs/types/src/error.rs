@@ -3,7 +3,6 @@
 /// The kind of an error; every library error maps to one through its `kind()`. The table in `docs/errors.md` maps kinds to NBD errno, CLI
 /// exit code and retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
 pub enum ErrorKind {
     /// The request itself is wrong; it will be refused again. Correct it.
     Invalid,

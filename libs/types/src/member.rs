@@ -54,19 +54,16 @@ pub struct SealedSegment {
 
 impl SealedSegment {
     /// The positions of [`SealedSegment::holes`].
-    #[must_use]
     pub fn missing(&self) -> Vec<ShardIndex> {
         (0..64).filter(|index| self.holes >> index & 1 == 1).map(ShardIndex).collect()
     }
 
     /// Only a compressed segment is shorter than its blocks.
-    #[must_use]
     pub fn is_compressed(&self) -> bool {
         self.bytes < self.footer_offset
     }
 
     /// Data blocks before the footer.
-    #[must_use]
     pub fn blocks(&self) -> u64 {
         self.footer_offset / BLOCK_BYTES
     }
@@ -119,13 +116,11 @@ pub struct Appended {
 
 impl Appended {
     /// The answer of a node that has not flushed.
-    #[must_use]
     pub fn unflushed(length: u64) -> Self {
         Self { length, is_flushed: false }
     }
 
     /// The length that this answer proves to be flushed.
-    #[must_use]
     pub fn flushed_length(self) -> u64 {
         if self.is_flushed { self.length } else { 0 }
     }

@@ -29,7 +29,6 @@ pub const SEGMENT_NAME_BYTES: usize = 32;
 
 impl SegmentName {
     /// The fixed little-endian encoding used by every on-disk format.
-    #[must_use]
     pub fn to_bytes(&self) -> [u8; SEGMENT_NAME_BYTES] {
         let mut out = [0; SEGMENT_NAME_BYTES];
         out[0..8].copy_from_slice(&self.volume.0.to_le_bytes());
@@ -41,7 +40,6 @@ impl SegmentName {
     }
 
     /// Reads the encoding of [`SegmentName::to_bytes`]; every bit pattern is a name.
-    #[must_use]
     pub fn from_bytes(bytes: &[u8; SEGMENT_NAME_BYTES]) -> Self {
         let u64_at = |at: usize| {
             let mut raw = [0; 8];

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 /// Why a duration, rate or count was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ParseQuantityError {
     /// Not a duration, or one of many thousand years.
     #[error("expected a duration in w, d, h, m or s, largest unit first, for example 90s, 30min, 1h30m or 1w")]

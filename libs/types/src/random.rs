@@ -7,7 +7,6 @@ const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Spreads the bits of `value`: the finalizer of SplitMix64. It maps 0 to 0.
 #[inline]
-#[must_use]
 pub fn mix(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -16,7 +15,6 @@ pub fn mix(value: u64) -> u64 {
 
 /// The first number of `Random::new(seed)`. Unlike [`mix`], it can be iterated from 0.
 #[inline]
-#[must_use]
 pub fn first_word(seed: u64) -> u64 {
     mix(seed.wrapping_add(GAMMA))
 }
@@ -27,13 +25,11 @@ pub struct Random(u64);
 
 impl Random {
     /// The standard SplitMix64 sequence of `seed`.
-    #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
     /// A sequence that starts at a hash of `seed`, and so is unrelated to other uses of that seed.
-    #[must_use]
     pub fn hashed(seed: u64) -> Self {
         Self(first_word(seed).wrapping_add(GAMMA))
     }

@@ -110,7 +110,6 @@ pub struct ChangeToken(pub u128);
 
 /// Why a change was refused, or not decided.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum RegisterError {
     /// A newer generation owns the volume: the writer stops for ever (R3).
     #[error("the volume has a newer owner (generation {current}; this writer has generation {writer})")]
@@ -144,7 +143,6 @@ pub enum RegisterError {
 
 impl RegisterError {
     /// What the caller does.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::NewerOwner { .. } => ErrorKind::Fenced,

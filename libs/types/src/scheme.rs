@@ -20,7 +20,6 @@ enum Inner {
 
 /// Why a scheme was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum SchemeError {
     /// Not of the form `K+M`, `rs(K,M)` or `replica(N)`.
     #[error("invalid redundancy scheme; use K+M (for example 4+2) or replica(N) (for example replica(3))")]
@@ -53,7 +52,6 @@ impl Scheme {
     }
 
     /// Shards needed to give the bytes back: k, or 1 for replicas.
-    #[must_use]
     pub fn k(self) -> usize {
         match self.0 {
             Inner::Rs { k, .. } => k.into(),
@@ -62,7 +60,6 @@ impl Scheme {
     }
 
     /// Lost failure domains tolerated: m, or n - 1. The journal set has this plus one members (P3).
-    #[must_use]
     pub fn tolerates(self) -> usize {
         match self.0 {
             Inner::Rs { m, .. } => m.into(),
@@ -71,19 +68,16 @@ impl Scheme {
     }
 
     /// All positions of a placement group: k + m, or n.
-    #[must_use]
     pub fn width(self) -> usize {
         self.k() + self.tolerates()
     }
 
     /// Whether this is `replica(n)`.
-    #[must_use]
     pub fn is_replica(self) -> bool {
         matches!(self.0, Inner::Replica { .. })
     }
 
     /// Device bytes per user byte once sealed: 1.5 for 4+2.
-    #[must_use]
     pub fn overhead(self) -> f64 {
         self.width() as f64 / self.k() as f64
     }

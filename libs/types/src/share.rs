@@ -1,7 +1,6 @@
 //! How tenants share a limit (docs/design/security.md#shares).
 
 /// The part of a limit that tenants may use together. The rest is for the cluster's own guests and admins.
-#[must_use]
 pub fn of_all_tenants(limit: u64) -> u64 {
     limit - limit / 4
 }

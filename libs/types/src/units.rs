@@ -19,13 +19,11 @@ pub struct BlockCount(pub u64);
 
 impl BlockCount {
     /// The same length in bytes.
-    #[must_use]
     pub fn bytes(self) -> u64 {
         self.0 * BLOCK_BYTES
     }
 
     /// Blocks that hold `bytes`, rounded up.
-    #[must_use]
     pub fn holding(bytes: u64) -> Self {
         Self(bytes.div_ceil(BLOCK_BYTES))
     }
@@ -48,19 +46,16 @@ pub struct BlockRange {
 
 impl BlockRange {
     /// The range `start..end`; empty when `end <= start`.
-    #[must_use]
     pub fn between(start: u64, end: u64) -> Self {
         Self { start: Lba(start), count: end.saturating_sub(start) }
     }
 
     /// One past the last block.
-    #[must_use]
     pub fn end(&self) -> Lba {
         Lba(self.start.0 + self.count)
     }
 
     /// Whether `lba` lies inside.
-    #[must_use]
     pub fn contains(&self, lba: Lba) -> bool {
         lba >= self.start && lba < self.end()
     }
@@ -69,7 +64,6 @@ impl BlockRange {
 const UNITS: [(&str, u64); 5] = [("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 /// Prints a byte count with at most one decimal: `1.5 GiB`, `512 B`.
-#[must_use]
 pub fn format_bytes(bytes: u64) -> String {
     let (unit, scale) = UNITS.into_iter().find(|&(_, scale)| bytes >= scale).unwrap_or(("B", 1));
     let tenths = (u128::from(bytes) * 10 / u128::from(scale)) as u64;
@@ -101,7 +95,6 @@ pub(crate) fn parse_number(units: &Config, text: &str) -> Result<u64, parse_size
 
 /// Why a size was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum ParseBytesError {
     /// Not a number, or an unknown unit.
     #[error("expected a number and K, M, G, T, P or E (powers of 1024), for example 100G, 100Gi or 100GiB")]

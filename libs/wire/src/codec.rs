@@ -11,7 +11,6 @@ use xsan_types::{
 
 /// Versions of what the messages say; each variant's text says what changed. Chosen once per connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum WireVersion {
     /// That of release 0.3.0.
     V3 = 3,
@@ -24,13 +23,11 @@ impl WireVersion {
     pub const NEWEST: Self = Self::V3;
 
     /// The version of that number, if this build speaks it.
-    #[must_use]
     pub fn from_number(number: u16) -> Option<Self> {
         [Self::V3].into_iter().find(|version| version.number() == number)
     }
 
     /// Its number.
-    #[must_use]
     pub fn number(self) -> u16 {
         self as u16
     }
@@ -56,25 +53,21 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Reads `bytes` as written by a peer that speaks `version`.
-    #[must_use]
     pub fn new(bytes: &'a [u8], version: WireVersion) -> Self {
         Self { bytes, at: 0, version }
     }
 
     /// The version of the connection: a field that came later is read only from this version on.
-    #[must_use]
     pub fn version(&self) -> WireVersion {
         self.version
     }
 
     /// Bytes not yet taken.
-    #[must_use]
     pub fn left(&self) -> usize {
         self.bytes.len() - self.at
     }
 
     /// An error at the present place.
-    #[must_use]
     pub fn malformed(&self, what: &'static str) -> Malformed {
         Malformed { what, at: self.at }
     }
@@ -130,7 +123,6 @@ impl<'a> Writer<'a> {
     }
 
     /// The version of the connection: a field that came later is written only from this version on.
-    #[must_use]
     pub fn version(&self) -> WireVersion {
         self.version
     }

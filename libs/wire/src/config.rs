@@ -93,7 +93,6 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// A node of a cluster, without TLS: for tests, and for networks that are trusted.
-    #[must_use]
     pub fn new(env: &Env, pool: BufPool, cluster: ClusterId, node: NodeId) -> Self {
         let instance = env.random();
         Self {
@@ -131,7 +130,6 @@ impl Endpoint {
     }
 
     /// Its certificate and those that it accepts; `None` without TLS.
-    #[must_use]
     pub fn tls(&self) -> Option<&Arc<Tls>> {
         self.tls.as_ref()
     }
@@ -144,13 +142,11 @@ impl Endpoint {
     }
 
     /// The node that this is.
-    #[must_use]
     pub fn node(&self) -> NodeId {
         self.node
     }
 
     /// Number of this process, new at every start.
-    #[must_use]
     pub fn instance(&self) -> u64 {
         self.instance
     }

@@ -8,7 +8,6 @@ use xsan_types::{ErrorKind, NodeId};
 
 /// Why there is no connection to a peer, or no more.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ConnectError {
     /// The address cannot be reached.
     #[error("cannot connect")]
@@ -49,7 +48,6 @@ pub enum ConnectError {
 
 impl ConnectError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Refused(Refusal::Busy | Refusal::Stopping) => ErrorKind::Unavailable,
@@ -61,7 +59,6 @@ impl ConnectError {
 
 /// Why a request to a service got no answer of that service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum CallError {
     /// No connection, it was lost, or the deadline passed: nothing is known of the outcome. Ask again.
     #[error("the node does not answer")]
@@ -82,7 +79,6 @@ pub enum CallError {
 
 impl CallError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Unavailable | Self::Full | Self::NotOffered => ErrorKind::Unavailable,

@@ -30,7 +30,6 @@ pub const FLAG_PIECES: u8 = 1;
 
 /// What a frame is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Kind {
     /// Client: who I am, whom I want. The first frame.
     Hello = 1,
@@ -71,7 +70,6 @@ impl Kind {
 
 /// Why a stream is given up. After any of these the place of the next frame is unknown or cannot be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum FrameError {
     /// Another protocol.
     #[error("not a frame of this protocol (it begins with {0:02x?}); check address and port")]
@@ -139,7 +137,6 @@ pub struct Header {
 
 impl Header {
     /// A header of that kind, all else 0.
-    #[must_use]
     pub fn of(kind: Kind) -> Self {
         Self { kind, service: 0, flags: 0, code: 0, deadline_ms: 0, id: 0 }
     }

@@ -63,7 +63,6 @@ pub struct Welcome {
 
 /// Why a server does not agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Refusal {
     /// No version that both speak.
     #[error(
@@ -139,7 +138,6 @@ impl Refusal {
     }
 
     /// A version refusal that names what this build speaks.
-    #[must_use]
     pub fn version() -> Self {
         Self::Version(WireVersion::OLDEST.number(), WireVersion::NEWEST.number())
     }

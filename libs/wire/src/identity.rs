@@ -41,7 +41,6 @@ const SUFFIX: &str = "xsan.internal";
 
 /// Why an identity cannot be made or used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum IdentityError {
     /// A key or certificate could not be made.
     #[error("cannot create a key or certificate")]
@@ -76,7 +75,6 @@ pub enum IdentityError {
 
 impl IdentityError {
     /// All are wrong configuration.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Invalid
     }
@@ -140,13 +138,11 @@ impl Ca {
     }
 
     /// The private key; a secret.
-    #[must_use]
     pub fn key_pem(&self) -> String {
         self.key.serialize_pem()
     }
 
     /// The certificate that all nodes trust; public.
-    #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
@@ -215,13 +211,11 @@ impl NodeKey {
     }
 
     /// The public half, for [`Ca::issue`]: [`PUBLIC_KEY_BYTES`] bytes.
-    #[must_use]
     pub fn public(&self) -> &[u8] {
         self.0.public_key_raw()
     }
 
     /// PEM text of the private key; a secret.
-    #[must_use]
     pub fn pem(&self) -> String {
         self.0.serialize_pem()
     }
@@ -316,7 +310,6 @@ impl Tls {
     }
 
     /// The generation of this node's certificate.
-    #[must_use]
     pub fn generation(&self) -> u64 {
         self.state().configs.generation
     }

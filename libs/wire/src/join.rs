@@ -60,7 +60,6 @@ impl fmt::Debug for JoinToken {
 
 /// Why a text is no token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum TokenError {
     /// It begins with something else.
     #[error("this is not a join token: a token begins with `xsan1-`")]
@@ -90,31 +89,26 @@ impl JoinToken {
     }
 
     /// The cluster it is of.
-    #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
     /// Its number: what it is known by.
-    #[must_use]
     pub fn number(&self) -> u64 {
         self.number
     }
 
     /// SHA-256 of its secret: what the cluster keeps of it.
-    #[must_use]
     pub fn secret_hash(&self) -> [u8; 32] {
         sha256(&self.secret)
     }
 
     /// Its secret: what the request carries. The cluster hashes it, so that who reads the metadata cannot join.
-    #[must_use]
     pub fn secret(&self) -> [u8; 16] {
         self.secret
     }
 
     /// The hash of a secret as the cluster keeps it.
-    #[must_use]
     pub fn hash_of(secret: &[u8; 16]) -> [u8; 32] {
         sha256(secret)
     }
@@ -162,7 +156,6 @@ fn take<const N: usize>(rest: &mut &[u8]) -> [u8; N] {
 
 /// Why a host could not ask to be let in.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum JoinError {
     /// Nothing came in time.
     #[error("the peer did not respond in time")]

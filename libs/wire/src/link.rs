@@ -39,7 +39,6 @@ const SLOW_AFTER: Duration = Duration::from_millis(100);
 
 /// How a connection to a peer fares.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum LinkState {
     /// Nobody has asked for it, or it ended in order.
     Idle,

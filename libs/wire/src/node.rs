@@ -15,7 +15,6 @@ pub type NodeResult<T> = BoxFuture<'static, Result<T, NodeError>>;
 
 /// Why a node refused or failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum NodeError {
     /// The node is down or does not answer; nothing is known of the outcome.
     #[error("the node does not answer")]
@@ -54,7 +53,6 @@ pub enum NodeError {
 
 impl NodeError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Unavailable | Self::DeviceFailed | Self::StaleEpoch { .. } => ErrorKind::Unavailable,
@@ -119,13 +117,11 @@ fn free_bytes_min(capacity: u64) -> u64 {
 }
 
 /// Whether new data finds room on a device that has so many bytes, of them so many used.
-#[must_use]
 pub fn has_room(capacity: u64, used: u64) -> bool {
     capacity.saturating_sub(used) >= free_bytes_min(capacity)
 }
 
 /// For how much new data there is room on such a device.
-#[must_use]
 pub fn room_bytes(capacity: u64, used: u64) -> u64 {
     capacity.saturating_sub(used).saturating_sub(free_bytes_min(capacity))
 }
@@ -218,13 +214,11 @@ pub struct DeviceStatus {
 
 impl DeviceStatus {
     /// Whether new data finds room.
-    #[must_use]
     pub fn has_room(&self) -> bool {
         has_room(self.capacity, self.used)
     }
 
     /// How much room is needed: 0 as long as there is plenty, 1 where the reserve begins (docs/design/space.md#pressure).
-    #[must_use]
     pub fn need(&self) -> f64 {
         let plenty = (self.capacity / 64).max(32 << 20).min(self.capacity / 8).max(1);
         let left = self.free().saturating_sub(reserve_bytes(self.capacity));
@@ -232,13 +226,11 @@ impl DeviceStatus {
     }
 
     /// Free bytes above what cleaning keeps free: 1/18 of the device, and enough that it is not full (docs/design/space.md#pressure).
-    #[must_use]
     pub fn spare_bytes(&self) -> u64 {
         self.free().saturating_sub(self.capacity / 18).min(room_bytes(self.capacity, self.used))
     }
 
     /// How hard cleaning must work: 0 while 1/50 of the device is spare, 1 when nothing is. Never less than [`Self::need`].
-    #[must_use]
     pub fn pressure(&self) -> f64 {
         // A small device needs more, for the copies of a pass.
         let ample = (self.capacity / 50).max(24 << 20).min(self.capacity / 25).max(1);
@@ -246,13 +238,11 @@ impl DeviceStatus {
     }
 
     /// Bytes that copies may take: a quarter of the reserve stays for those who cannot wait.
-    #[must_use]
     pub fn for_copies(&self) -> u64 {
         self.free().saturating_sub(reserve_bytes(self.capacity) / 4)
     }
 
     /// Free bytes, the reserve included.
-    #[must_use]
     pub fn free(&self) -> u64 {
         self.capacity.saturating_sub(self.used)
     }

@@ -21,7 +21,6 @@ pub enum Payload {
 
 impl Payload {
     /// All pieces in order.
-    #[must_use]
     pub fn pieces(&self) -> &[Buf] {
         match self {
             Self::None => &[],
@@ -31,13 +30,11 @@ impl Payload {
     }
 
     /// Bytes in all pieces.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.pieces().iter().map(|piece| piece.len()).sum()
     }
 
     /// The bytes in one piece: copied together only if they are not (which no sender of this crate does).
-    #[must_use]
     pub fn into_one(self, pool: &BufPool) -> Buf {
         match self {
             Self::None => Buf::new(),
@@ -56,7 +53,6 @@ impl Payload {
     }
 
     /// The bytes in pieces.
-    #[must_use]
     pub fn into_pieces(self) -> Vec<Buf> {
         match self {
             Self::None => Vec::new(),
@@ -66,7 +62,6 @@ impl Payload {
     }
 
     /// CRC-32C over all pieces; 0 for no bytes.
-    #[must_use]
     pub fn crc(&self) -> Crc32c {
         crc_of(self.pieces().iter().map(|piece| &**piece))
     }

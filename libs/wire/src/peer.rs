@@ -42,7 +42,6 @@ impl fmt::Debug for Peer {
 
 impl Peer {
     /// The node `node`, reached by `connect`. Nothing is connected yet.
-    #[must_use]
     pub fn new(endpoint: &Endpoint, node: NodeId, connect: &Arc<dyn Connect>) -> Arc<Self> {
         let (route, is_isolated, backoff_ended) = Default::default();
         let (guest_window, bulk_window) = (Arc::default(), Arc::default());
@@ -54,7 +53,6 @@ impl Peer {
     }
 
     /// Which node it is.
-    #[must_use]
     pub fn node(&self) -> NodeId {
         self.node
     }
@@ -81,7 +79,6 @@ impl Peer {
     }
 
     /// How the connection of a class fares.
-    #[must_use]
     pub fn state(&self, class: Class) -> LinkState {
         self.lanes(class).state()
     }
@@ -106,7 +103,6 @@ impl Peer {
     }
 
     /// See [`Peer::set_isolated`].
-    #[must_use]
     pub fn is_isolated(&self) -> bool {
         self.is_isolated.load(Ordering::Relaxed)
     }
@@ -123,7 +119,6 @@ impl Peer {
     }
 
     /// The node that new connections pass through; `None` if they are direct.
-    #[must_use]
     pub fn relay(&self) -> Option<NodeId> {
         self.route.relay().map(|relay| relay.node)
     }

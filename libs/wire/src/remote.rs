@@ -33,19 +33,16 @@ pub struct RemoteNode {
 
 impl RemoteNode {
     /// Calls that guests wait for go over the guest connection, the others over the bulk connection.
-    #[must_use]
     pub fn new(peer: Arc<Peer>) -> Self {
         Self { peer, class: None }
     }
 
     /// All calls use the bulk connection, so that the reads of repair and scrubbing never queue ahead of a guest's.
-    #[must_use]
     pub fn bulk(peer: Arc<Peer>) -> Self {
         Self { peer, class: Some(Class::Bulk) }
     }
 
     /// The peer behind it.
-    #[must_use]
     pub fn peer(&self) -> &Arc<Peer> {
         &self.peer
     }

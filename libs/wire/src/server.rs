@@ -116,7 +116,6 @@ impl fmt::Debug for Server {
 
 impl Server {
     /// A server of `endpoint`'s node.
-    #[must_use]
     pub fn new(endpoint: &Endpoint, services: Services) -> Self {
         Self(Arc::new(Shared {
             endpoint: endpoint.clone(),
@@ -201,14 +200,12 @@ impl Server {
     }
 
     /// The peers connected now.
-    #[must_use]
     pub fn peers(&self) -> Vec<PeerInfo> {
         let sessions = self.0.sessions();
         sessions.entries.values().filter_map(|entry| entry.peer().clone()).collect()
     }
 
     /// Connections now, those in their handshake included.
-    #[must_use]
     pub fn connections(&self) -> usize {
         self.0.sessions().entries.len()
     }

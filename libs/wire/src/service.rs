@@ -110,7 +110,6 @@ impl fmt::Debug for Services {
 
 impl Services {
     /// None; everybody of the cluster is let in.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }

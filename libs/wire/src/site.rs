@@ -69,7 +69,6 @@ pub struct SiteKey(Arc<CertifiedKey>);
 
 impl SiteKey {
     /// `None`: the text is no private key.
-    #[must_use]
     pub fn from_pem(pem: &str) -> Option<Self> {
         let private = PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()?;
         let private = rustls::crypto::ring::sign::any_supported_type(&private).ok()?;
@@ -78,7 +77,6 @@ impl SiteKey {
     }
 
     /// What peers know it by.
-    #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
         fingerprint(&self.0.cert[0])
     }

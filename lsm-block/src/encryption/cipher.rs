@@ -110,7 +110,6 @@ pub struct Cipher {
 
 impl Cipher {
     /// `is_enabled`: the volume is encrypted, whatever `keys` says.
-    #[must_use]
     pub fn new(volume: VolumeId, env: Env, buffers: BufPool, keys: Option<Arc<dyn Keys>>, is_enabled: bool) -> Self {
         let (is_strict, writing, subkeys) = Default::default();
         let cipher = Self { volume, env, buffers, keys, is_enabled: is_enabled.into(), is_strict, writing, subkeys };

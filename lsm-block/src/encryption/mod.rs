@@ -19,7 +19,6 @@ pub struct VolumeKey(Prk);
 
 impl VolumeKey {
     /// `bytes` must be uniformly random.
-    #[must_use]
     pub fn new(bytes: &[u8; 32]) -> Self {
         Self(Prk::new_less_safe(HKDF_SHA256, bytes))
     }
@@ -48,7 +47,6 @@ pub trait Keys: Send + Sync + 'static {
 
 /// How far a volume is encrypted. The figures are those of the last checkpoint, and 0 unless encryption is enabled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EncryptionStatus {
     /// New data is encrypted.
     pub is_enabled: bool,
@@ -68,7 +66,6 @@ pub struct EncryptionStatus {
 
 impl EncryptionStatus {
     /// Whether neither the volume nor its snapshots have any plain data.
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_enabled && !self.is_converting && self.snapshot_plain_bytes == 0 && self.borrowed_plain_bytes == 0
     }

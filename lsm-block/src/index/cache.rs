@@ -227,13 +227,11 @@ impl Default for PageCache {
 
 impl PageCache {
     /// A cache of at most `bytes_max` bytes.
-    #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self::elastic(bytes_max, bytes_max)
     }
 
     /// The same, but it shrinks as far as `bytes_min` while a [`SegmentMemory`](crate::SegmentMemory) needs the rest.
-    #[must_use]
     pub fn elastic(bytes_min: usize, bytes_max: usize) -> Self {
         let bytes_min = bytes_min.min(bytes_max);
         let shards = (bytes_min / SHARD_BYTES).clamp(1, SHARDS_MAX).next_power_of_two();
@@ -242,19 +240,16 @@ impl PageCache {
     }
 
     /// The bound.
-    #[must_use]
     pub fn bytes_max(&self) -> usize {
         self.bytes_max
     }
 
     /// Bytes held now.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.shards.iter().map(|shard| shard.read().bytes()).sum()
     }
 
     /// Of these, the bytes of everything but leaves.
-    #[must_use]
     pub fn resident_bytes(&self) -> usize {
         self.shards.iter().map(|shard| shard.read().bytes_of(Class::Resident)).sum()
     }

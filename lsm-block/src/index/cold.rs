@@ -19,7 +19,6 @@ pub struct Cold {
 
 impl Index {
     /// What the pool's bucket has of the volume.
-    #[must_use]
     pub fn cold(&self) -> Cold {
         let state = self.state();
         let (bytes, live_bytes) = state.segments.cold_bytes();
@@ -48,7 +47,6 @@ impl Index {
 
     /// The segment that was touched longest ago, and when. Not among them are those that a take-over may need to find at
     /// once, and `skipped`.
-    #[must_use]
     pub fn coolest(&self, skipped: &BTreeSet<u64>) -> Option<(u64, SegmentRecord)> {
         let state = self.state();
         let border = state.roots.root.border;
@@ -76,14 +74,12 @@ impl Index {
     }
 
     /// The name of a segment that the installed checkpoint calls cold: its shards may go.
-    #[must_use]
     pub fn listed_cold(&self, number: u64) -> Option<SegmentName> {
         self.segment(number).filter(|record| !record.needs_shards).map(|record| record.sealed.name)
     }
 
     /// Cold segments of which guests have read, or `all` of them: the first ones that bring back about so many bytes.
     /// `skipped` are left out.
-    #[must_use]
     pub fn returning(&self, all: bool, skipped: &BTreeSet<u64>, bytes_max: u64) -> Vec<u64> {
         let state = self.state();
         let is_waiting = |number: u64| {

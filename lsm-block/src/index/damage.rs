@@ -66,7 +66,6 @@ impl Index {
     }
 
     /// Whether the installed checkpoint has pages in segments that are known to be lost.
-    #[must_use]
     pub fn has_lost_pages(&self) -> bool {
         !self.state().damage.is_empty()
     }

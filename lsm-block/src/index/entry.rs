@@ -52,7 +52,6 @@ impl Change {
     }
 
     /// The segment whose log holds it.
-    #[must_use]
     pub fn number(&self) -> u64 {
         match *self {
             Self::Data { place, .. } => place.number,
@@ -114,7 +113,6 @@ pub struct StatusRun {
 
 /// Why bytes are not a page or a root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum PageError {
     /// Too short, or a length field that does not fit.
     #[error("wrong length")]
@@ -141,7 +139,6 @@ pub enum PageError {
 
 /// Why the index could not answer or build.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum IndexError {
     /// The layer below.
     #[error(transparent)]
@@ -180,7 +177,6 @@ pub enum IndexError {
 
 impl IndexError {
     /// What the caller can do.
-    #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Store(error) => error.kind(),

@@ -217,7 +217,6 @@ enum Piece {
 
 impl Index {
     /// The index of a volume that never had a checkpoint: all holes.
-    #[must_use]
     pub fn new(volume: VolumeId, store: Arc<dyn SegmentStore>, cache: Arc<PageCache>) -> Self {
         let origins = Origins::new(volume, &[]);
         let state = Mutex::new(State::new(Segments::new(origins.clone()), Roots::new(None, Root::default())));
@@ -325,7 +324,6 @@ impl Index {
     }
 
     /// Whether a write of `range` with this version would change nothing that a guest reads: the index has it, or newer ones.
-    #[must_use]
     pub fn supersedes(&self, range: BlockRange, version: Version) -> bool {
         let state = self.state();
         version <= state.roots.horizon()
@@ -468,7 +466,6 @@ impl Index {
     }
 
     /// A listed segment that is stored under its name. See [`Index::locate`] for the members of packs.
-    #[must_use]
     pub fn segment(&self, number: u64) -> Option<SegmentRecord> {
         self.state().segments.get(number)
     }
@@ -489,33 +486,28 @@ impl Index {
     }
 
     /// Positions that some listed segment misses.
-    #[must_use]
     pub fn missing(&self) -> BTreeSet<(PgId, ShardIndex)> {
         let of_group = |holes: GroupHoles| holes.positions().into_iter().map(move |index| (holes.pg, index));
         self.holes().into_iter().flat_map(of_group).collect()
     }
 
     /// How many listed segments miss positions.
-    #[must_use]
     pub fn hole_count(&self) -> usize {
         self.state().segments.missing().segment_count()
     }
 
     /// Listed segments.
-    #[must_use]
     pub fn segment_count(&self) -> usize {
         self.state().segments.len()
     }
 
     /// The listed segments that are stored under their names, in order of numbers, data segments first.
-    #[must_use]
     pub fn segments(&self) -> Vec<SegmentRecord> {
         let state = self.state();
         state.segments.numbers().filter_map(|number| state.segments.get(number)).collect()
     }
 
     /// The largest number of a listed segment, or that stands for a segment of a parent; 0 if there is none.
-    #[must_use]
     pub fn largest_number(&self) -> u64 {
         let of_parents = self.origins.others().iter().map(|origin| origin.last);
         self.state().segments.numbers().chain(of_parents).max().unwrap_or(0)
@@ -523,27 +515,23 @@ impl Index {
 
     /// Blocks with data, at most: what was zeroed or written again since the checkpoint counts until the next one, and longer if that
     /// leaves it to a later one to merge trees.
-    #[must_use]
     pub fn live_blocks(&self) -> u64 {
         let state = self.state();
         state.segments.live_blocks().saturating_add(state.newer_blocks())
     }
 
     /// Bytes of the listed segments, before redundancy.
-    #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         self.state().segments.stored_bytes()
     }
 
     /// By so much live data takes less of them, because it is compressed.
-    #[must_use]
     pub fn saved_bytes(&self) -> u64 {
         let state = self.state();
         state.segments.saved_bytes(state.newer_blocks())
     }
 
     /// Bytes that cleaning could give back.
-    #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
         let state = self.state();
         state.segments.dead_bytes(state.newer_blocks()).saturating_sub(state.usage.ledger.figures().held_bytes)
@@ -563,7 +551,6 @@ impl Index {
     }
 
     /// Whether segments of other volumes are listed: the index is a clone's.
-    #[must_use]
     pub fn has_origins(&self) -> bool {
         let state = self.state();
         let is_new = state.roots.at.is_some_and(|at| at.segment.volume != self.volume);
@@ -571,14 +558,12 @@ impl Index {
     }
 
     /// Bytes of live data in segments of other volumes, and of this index's live pages there.
-    #[must_use]
     pub fn borrowed_bytes(&self) -> (u64, u64) {
         self.state().segments.borrowed_bytes()
     }
 
     /// Segments that the cleaner should empty next, best first; none if a pass is not worth it.
     /// `skipped` are left alone, and so are pools of which `gains` says no.
-    #[must_use]
     pub fn victims(
         &self,
         skipped: &BTreeSet<u64>,
@@ -601,14 +586,12 @@ impl Index {
     }
 
     /// Memory of the delta, frozen changes included; 0 when there is none.
-    #[must_use]
     pub fn delta_bytes(&self) -> usize {
         let state = self.state();
         state.active.memory() + state.frozen.as_ref().map_or(0, |frozen| frozen.memory())
     }
 
     /// Memory of this index without the shared cache: delta, live list, root.
-    #[must_use]
     pub fn memory(&self) -> usize {
         let (delta, state) = (self.delta_bytes(), self.state());
         let roots = state.roots.root.list_pages().count() * 48 + state.roots.segments.len() * 160;
@@ -616,7 +599,6 @@ impl Index {
     }
 
     /// The installed checkpoint.
-    #[must_use]
     pub fn checkpoint(&self) -> Option<CheckpointRef> {
         self.state().roots.at
     }

@@ -83,7 +83,6 @@ impl Index {
     }
 
     /// Where a listed data segment is stored.
-    #[must_use]
     pub fn locate(&self, number: u64) -> Option<SegmentLocation> {
         self.state().segments.locate(number)
     }

@@ -43,13 +43,11 @@ impl Index {
     }
 
     /// What the volume has in other pools.
-    #[must_use]
     pub fn elsewhere(&self) -> Elsewhere {
         self.state().segments.elsewhere()
     }
 
     /// Whether something is alive in unwanted segments.
-    #[must_use]
     pub fn has_unwanted(&self) -> bool {
         let state = self.state();
         let Elsewhere { live_bytes, page_bytes, .. } = state.segments.elsewhere();
@@ -68,7 +66,6 @@ impl Index {
     }
 
     /// Unwanted data segments that have live data, the first ones with about so many bytes of it. `skipped` are left out.
-    #[must_use]
     pub fn unwanted(&self, skipped: &BTreeSet<u64>, bytes_max: u64) -> Vec<u64> {
         let state = self.state();
         let is_unwanted = |line: &&Line| state.segments.is_unwanted_data(line, state.flattens);
@@ -78,7 +75,6 @@ impl Index {
 
     /// The same where room is short: only segments whose copy takes less room, and whose room comes back with it.
     /// `is_dearer` says of a pool whether data takes more there.
-    #[must_use]
     pub fn saving(&self, skipped: &BTreeSet<u64>, bytes_max: u64, is_dearer: impl Fn(PoolId) -> bool) -> Vec<u64> {
         let state = self.state();
         let is_saving = |line: &&Line| {

@@ -187,19 +187,16 @@ impl State {
 
 impl Index {
     /// Stored bytes of the blocks and index segments that only pins need, before redundancy.
-    #[must_use]
     pub fn held_bytes(&self) -> u64 {
         self.state().usage.ledger.figures().held_bytes
     }
 
     /// Garbage that cleaning cannot reclaim, because pins need other blocks of its segments and these cannot be packed.
-    #[must_use]
     pub fn pinned_garbage_bytes(&self) -> u64 {
         self.state().usage.ledger.figures().pinned_garbage_bytes
     }
 
     /// What pins hold, as of the last checkpoint.
-    #[must_use]
     pub fn held(&self) -> Held {
         let state = self.state();
         Held { bytes: state.usage.ledger.figures().held_bytes, alone: state.held_alone() }

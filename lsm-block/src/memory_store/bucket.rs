@@ -87,7 +87,6 @@ impl MemoryStore {
     }
 
     /// Segments that the bucket has.
-    #[must_use]
     pub fn objects(&self) -> Vec<SegmentName> {
         self.state().bucket.objects.keys().copied().collect()
     }

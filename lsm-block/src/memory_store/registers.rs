@@ -42,7 +42,6 @@ pub struct MemoryRegisters(Arc<Mutex<State>>);
 
 impl MemoryRegisters {
     /// No volumes.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -84,13 +83,11 @@ impl MemoryRegisters {
     }
 
     /// The register now.
-    #[must_use]
     pub fn get(&self, volume: VolumeId) -> Option<Register> {
         self.state().volumes.get(&volume).map(|entry| entry.register.clone())
     }
 
     /// Border of the registered checkpoint; `None` when everything may go (the volume is deleted) or is unknown here.
-    #[must_use]
     pub fn border(&self, volume: VolumeId) -> Option<u64> {
         let register = self.get(volume)?;
         match register.state {
@@ -107,13 +104,11 @@ impl MemoryRegisters {
     }
 
     /// Changes that were asked for so far, answered or not.
-    #[must_use]
     pub fn changes(&self) -> u64 {
         self.state().changes
     }
 
     /// Why a volume was marked as suspect, if it was.
-    #[must_use]
     pub fn suspicion(&self, volume: VolumeId) -> Option<String> {
         self.state().suspects.get(&volume).cloned()
     }

@@ -20,13 +20,11 @@ pub struct Band {
 
 impl Band {
     /// These blocks of each shard of a scheme with `k` data shards.
-    #[must_use]
     pub fn new(k: usize, Range { start, end }: Range<u32>) -> Self {
         Self { k: k as u32, start, end }
     }
 
     /// The band that a record names. `None`: no band begins there, or none has so many blocks.
-    #[must_use]
     pub fn at(k: usize, first_block: u32, blocks: u32) -> Option<Self> {
         let k = k as u32;
         let (row, inside) = (first_block.checked_div(k * UNIT_BLOCKS)?, first_block % (k * UNIT_BLOCKS));
@@ -49,43 +47,36 @@ impl Band {
     }
 
     /// Data shards.
-    #[must_use]
     pub fn k(self) -> u32 {
         self.k
     }
 
     /// Which blocks of each shard it has.
-    #[must_use]
     pub fn shard_blocks(self) -> Range<u32> {
         self.start..self.end
     }
 
     /// The same in bytes.
-    #[must_use]
     pub fn shard_bytes(self) -> Range<u64> {
         u64::from(self.start) * BLOCK_BYTES..u64::from(self.end) * BLOCK_BYTES
     }
 
     /// Its data blocks.
-    #[must_use]
     pub fn blocks(self) -> u32 {
         (self.end - self.start) * self.k
     }
 
     /// Bytes of the segment up to the end of its last row.
-    #[must_use]
     pub fn segment_bytes(self) -> u64 {
         u64::from(self.end.next_multiple_of(UNIT_BLOCKS) * self.k) * BLOCK_BYTES
     }
 
     /// Whether it begins and ends with a row: all that older releases know.
-    #[must_use]
     pub fn is_whole_rows(self) -> bool {
         self.start.is_multiple_of(UNIT_BLOCKS) && self.end.is_multiple_of(UNIT_BLOCKS)
     }
 
     /// Position of its first block in the segment.
-    #[must_use]
     pub fn first_block(self) -> u32 {
         self.start / UNIT_BLOCKS * UNIT_BLOCKS * self.k + self.start % UNIT_BLOCKS
     }
@@ -108,7 +99,6 @@ impl Band {
     }
 
     /// The same, those that follow each other together.
-    #[must_use]
     pub fn runs(self) -> Vec<Range<u32>> {
         let mut runs: Vec<Range<u32>> = Vec::new();
         for position in self.positions() {
@@ -121,13 +111,11 @@ impl Band {
     }
 
     /// Whether the block at `position` is in a later band.
-    #[must_use]
     pub fn ends_before(self, position: u32) -> bool {
         self.end <= position / (self.k * UNIT_BLOCKS) * UNIT_BLOCKS + position % UNIT_BLOCKS
     }
 
     /// How many of its blocks come before the one at `position`. `None`: that is none of them.
-    #[must_use]
     pub fn ordinal(self, position: u32) -> Option<u32> {
         let row = position / (self.k * UNIT_BLOCKS) * UNIT_BLOCKS;
         let (shard, block) = (position / UNIT_BLOCKS % self.k, row + position % UNIT_BLOCKS);

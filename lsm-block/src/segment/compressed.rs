@@ -68,7 +68,6 @@ pub fn shrinks<'a>(blocks: impl Iterator<Item = &'a [u8]>) -> bool {
 /// The pages of a segment, whose `plain` bytes are `data_blocks` blocks and a footer. `None`: it does not shrink enough.
 ///
 /// Pieces are whole blocks.
-#[must_use]
 pub fn compress(
     segment: SegmentName,
     plain: &[Buf],
@@ -137,7 +136,6 @@ fn tag(segment: SegmentName, number: u32) -> u32 {
 }
 
 /// The CRC of a page. It follows from the page's place, so the store verifies and repairs pages as it does blocks.
-#[must_use]
 pub fn page_crc(segment: SegmentName, number: u32) -> Crc32c {
     crc32c(&tag(segment, number).to_le_bytes())
 }
@@ -181,7 +179,6 @@ impl<'a> Table<'a> {
 }
 
 /// The pages that hold places which follow each other.
-#[must_use]
 pub fn pages_of(places: &[Range<usize>]) -> Range<u32> {
     let ends = places.first().zip(places.last());
     ends.map_or(0..0, |(first, last)| (first.start / PAYLOAD) as u32..last.end.div_ceil(PAYLOAD) as u32)

@@ -48,7 +48,6 @@ pub struct Footer {
 
 /// Why bytes are not a footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum FooterError {
     /// Damaged, or of another segment.
     #[error("the segment's footer is damaged")]
@@ -59,14 +58,12 @@ pub enum FooterError {
 }
 
 /// Upper bound of the bytes of a footer with so many entries and blocks.
-#[must_use]
 pub fn footer_bytes(entries: usize, blocks: usize) -> usize {
     (FIXED_BYTES + entries * ENTRY_BYTES + blocks * CRC_BYTES + TRAILER_BYTES).next_multiple_of(BLOCK_BYTES as usize)
 }
 
 impl Footer {
     /// Encodes the footer, a multiple of 4096 bytes.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let length = footer_bytes(self.entries.len(), self.crcs.len());
         let mut out = Vec::with_capacity(length);
@@ -98,7 +95,6 @@ impl Footer {
     }
 
     /// The same for a segment whose blocks have these tags.
-    #[must_use]
     pub fn encode_tagged(&self, tags: &Tags) -> Vec<u8> {
         if tags.is_empty() {
             return self.encode();
@@ -141,7 +137,6 @@ impl Footer {
     }
 
     /// Where the footer starts in the last `bytes` of a segment, if it ends exactly there.
-    #[must_use]
     pub fn find_at_end(bytes: &[u8]) -> Option<usize> {
         let at = bytes.len().checked_sub(TRAILER_BYTES)?;
         let mut reader = Reader::new(bytes.get(at..)?);

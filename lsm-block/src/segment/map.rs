@@ -26,7 +26,6 @@ pub enum MapError {
 }
 
 /// The largest encoded size of the map of a segment with so many positions.
-#[must_use]
 pub const fn map_bytes(positions: u64) -> u64 {
     MAP_HEADER as u64 + positions.div_ceil(8)
 }
@@ -45,7 +44,6 @@ pub struct BlockMap {
 impl BlockMap {
     /// # Panics
     /// If a position is not below [`MEMBER_POSITIONS_MAX`].
-    #[must_use]
     pub fn new(number: u64, first: u32, positions: impl IntoIterator<Item = u32>) -> Self {
         let mut bits = Vec::new();
         for position in positions {
@@ -62,7 +60,6 @@ impl BlockMap {
     }
 
     /// Where `count` blocks of the member begin in the pack. `None`: one of them was dropped.
-    #[must_use]
     pub fn translate(&self, position: u32, count: u32) -> Option<u32> {
         if !(position..position.checked_add(count.max(1))?).all(|position| self.has(position)) {
             return None;
@@ -79,7 +76,6 @@ impl BlockMap {
 }
 
 /// Encodes maps into pages. Returns each page with the number of maps on it.
-#[must_use]
 pub fn encode_maps(mut maps: &[BlockMap]) -> Vec<(Vec<u8>, usize)> {
     let mut pages = Vec::new();
     while !maps.is_empty() {

@@ -129,7 +129,6 @@ pub struct RecordHeader {
 
 /// Why bytes are not a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum RecordError {
     /// No record begins here: the log ends, or the header is torn.
     #[error("no record here")]
@@ -141,20 +140,17 @@ pub enum RecordError {
 
 impl RecordHeader {
     /// Inline data blocks.
-    #[must_use]
     pub fn inline_blocks(&self) -> u32 {
         if self.rows.is_some() { 0 } else { self.crcs.len() as u32 }
     }
 
     /// Bytes of the whole record.
-    #[must_use]
     pub fn record_bytes(&self) -> u64 {
         u64::from(self.header_bytes) + u64::from(self.inline_blocks()) * BLOCK_BYTES
     }
 
     /// Header length of the record that may begin at `bytes` (at least one sector of it), from the fixed part alone:
     /// how much to read before [`RecordHeader::parse`].
-    #[must_use]
     pub fn peek_header_bytes(bytes: &[u8]) -> Option<usize> {
         let mut reader = Reader::new(bytes);
         let magic = reader.u32()?;
@@ -190,7 +186,6 @@ impl RecordHeader {
 
     /// Whether `bytes` begin with the header of this record, intact or not. Two of magic, name and offset must match.
     /// An intact header of another segment, which a reused extent may hold, does not count.
-    #[must_use]
     pub fn is_remnant(bytes: &[u8], segment: SegmentName, offset: u64) -> bool {
         let has = |at: usize, field: &[u8]| bytes.get(at..at + field.len()) == Some(field);
         let matches =
@@ -269,14 +264,12 @@ impl RecordHeader {
 }
 
 /// Bytes of the header of a record with so many entries and blocks, in whole sectors.
-#[must_use]
 pub fn header_bytes(entries: usize, blocks: usize, rows: bool, sector: u32) -> usize {
     let bytes = FIXED_BYTES + if rows { ROWS_BYTES } else { 0 } + entries * ENTRY_BYTES + blocks * CRC_BYTES;
     bytes.next_multiple_of(sector as usize)
 }
 
 /// The same if its blocks are encrypted.
-#[must_use]
 pub fn tagged_header_bytes(entries: usize, blocks: usize, rows: bool, sector: u32) -> usize {
     (header_bytes(entries, blocks, rows, 1) + blocks * TAG_BYTES).next_multiple_of(sector as usize)
 }

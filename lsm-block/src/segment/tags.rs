@@ -50,7 +50,6 @@ impl BlockTag {
     }
 
     /// Whether the block is not encrypted.
-    #[must_use]
     pub fn is_plain(&self) -> bool {
         self.0 == [0; TAG_BYTES]
     }
@@ -60,13 +59,11 @@ impl BlockTag {
     }
 
     /// The encoding and the counter.
-    #[must_use]
     pub fn nonce(&self) -> [u8; 4] {
         self.field(0)
     }
 
     /// The salt of its subkey.
-    #[must_use]
     pub fn salt(&self) -> Salt {
         self.field(4)
     }
@@ -86,13 +83,11 @@ pub struct Tags(Vec<BlockTag>);
 
 impl Tags {
     /// Whether no block is encrypted.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// The tag of any position.
-    #[must_use]
     pub fn get(&self, position: u32) -> BlockTag {
         self.0.get(position as usize).copied().unwrap_or_default()
     }
@@ -142,7 +137,6 @@ pub enum Protection {
 
 impl Protection {
     /// That of a segment with this footer.
-    #[must_use]
     pub fn of(footer: &Footer, tags: &Tags) -> Self {
         let encrypted = tags.0.iter().filter(|tag| !tag.is_plain()).count() as u64;
         let data = footer.entries.iter().filter(|entry| entry.kind == EntryKind::Data).map(|entry| entry.count);
@@ -155,7 +149,6 @@ impl Protection {
 }
 
 /// Bytes of the pages that hold the tags of so many positions.
-#[must_use]
 pub fn tag_page_bytes(positions: usize) -> usize {
     positions.div_ceil(PAGE_TAGS as usize) * PAGE
 }
@@ -185,7 +178,6 @@ pub(super) fn split_pages(footer: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// The [`PAGE_TAGS`] tags on a verified page. `None`: it is no such page.
-#[must_use]
 pub fn tags_on_page(page: &[u8]) -> Option<&[[u8; TAG_BYTES]]> {
     let is_known = page.len() == PAGE
         && page.starts_with(&FOOTER_MAGIC.to_le_bytes())

@@ -21,14 +21,12 @@ pub struct StandIn {
 }
 
 /// The id under which devices store the stand-ins of a position. It sorts directly after the segment's own shards.
-#[must_use]
 pub fn id_of(segment: SegmentName, index: ShardIndex) -> ShardId {
     let group = MARK | u32::from(index.0) << POSITION_SHIFT | segment.pg.index;
     ShardId { segment: SegmentName { pg: PgId { index: group, ..segment.pg }, ..segment }, index }
 }
 
 /// The shard that a name stands in for; `None` for the name of a segment.
-#[must_use]
 pub fn original(name: SegmentName) -> Option<ShardId> {
     let group = name.pg.index;
     (group & MARK != 0).then_some(ShardId {

@@ -226,26 +226,22 @@ impl Volume {
     }
 
     /// Current size in bytes.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.shared.size()
     }
 
     /// State and counters, for people and metrics.
-    #[must_use]
     pub fn status(&self) -> VolumeStatus {
         self.shared.status()
     }
 
     /// Bytes of live data, at most: see [`VolumeStatus::live_bytes`].
-    #[must_use]
     pub fn live_bytes(&self) -> u64 {
         self.shared.live_bytes()
     }
 
     /// Devices that lack something of the volume or did not say whether they do, and the map under which they were asked. `None`: they were
     /// not, under map `since` or a newer one.
-    #[must_use]
     pub fn lacks(&self, since: Epoch) -> Option<(Epoch, BTreeSet<DeviceId>)> {
         self.shared.lacks(since)
     }
@@ -261,7 +257,6 @@ impl Volume {
     }
 
     /// The map under which devices were asked last, and those that did not answer.
-    #[must_use]
     pub fn asked_last(&self) -> (Epoch, BTreeSet<DeviceId>) {
         self.shared.asked.lock().expect("asked lock").clone()
     }
@@ -338,7 +333,6 @@ impl Volume {
     }
 
     /// The listed cold segments that cannot be read, by number, with the blocks that have failed.
-    #[must_use]
     pub fn cold_losses(&self) -> BTreeMap<u64, Range<u32>> {
         let mut losses = self.shared.losses.cold();
         losses.retain(|number, _| self.shared.index.segment(*number).is_some());
@@ -346,7 +340,6 @@ impl Volume {
     }
 
     /// Changes when a read finds a cold segment lost, or readable again.
-    #[must_use]
     pub fn cold_loss_changes(&self) -> watch::Receiver<()> {
         self.shared.losses.cold_changes()
     }
@@ -418,7 +411,6 @@ impl Volume {
     }
 
     /// What it needs of its pool.
-    #[must_use]
     pub fn space_use(&self) -> SpaceUse {
         self.shared.space_use()
     }
@@ -502,7 +494,6 @@ impl Volume {
     }
 
     /// Whether it is encrypted, and what is still plain.
-    #[must_use]
     pub fn encryption(&self) -> EncryptionStatus {
         self.shared.encryption()
     }
@@ -534,7 +525,6 @@ impl Volume {
     }
 
     /// The bytes of its open segments.
-    #[must_use]
     pub fn unsealed_bytes(&self) -> u64 {
         self.shared.open.size().1
     }
@@ -550,7 +540,6 @@ impl Volume {
     }
 
     /// Whether the journal set has a member on a departing host, and will be replaced for that reason.
-    #[must_use]
     pub fn is_journal_moving(&self) -> bool {
         let set = Arc::clone(&self.shared.set.borrow());
         write::can_leave_departing(&self.shared, &set, &[])
@@ -658,7 +647,6 @@ impl Drop for Volume {
 /// The index of a volume for tools; read-only.
 impl Volume {
     /// The index.
-    #[must_use]
     pub fn index(&self) -> &Arc<Index> {
         &self.shared.index
     }

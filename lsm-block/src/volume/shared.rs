@@ -69,7 +69,6 @@ pub struct Waits {
 
 impl Health {
     /// Whether it stays so for ever.
-    #[must_use]
     pub fn is_final(&self) -> bool {
         matches!(self, Self::Fenced(_) | Self::Closed)
     }

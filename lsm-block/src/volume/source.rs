@@ -122,13 +122,11 @@ impl Volume {
     }
 
     /// Whether it may have an unfetched block.
-    #[must_use]
     pub fn needs_source(&self) -> bool {
         self.shared.source.get().is_some() && !self.unfetched_bounds().is_empty()
     }
 
     /// No block outside of these is unfetched.
-    #[must_use]
     pub fn unfetched_bounds(&self) -> Range<u64> {
         self.shared.index.unfetched_bounds()
     }

@@ -16,7 +16,6 @@ use xsan_types::RegisterChange;
 impl MetaState {
     /// The command that raises the feature version to `version`, which all hosts must support; `None` if there is nothing to
     /// raise. Hosts older than version 19 get a command of their own version.
-    #[must_use]
     pub fn raise_command(&self, version: u16) -> Option<Command> {
         match version {
             _ if version <= self.version => None,

@@ -71,7 +71,6 @@ impl MetaState {
     }
 
     /// The places of a pool that moves, with what returned devices can have back; `None`: that is nothing.
-    #[must_use]
     pub fn turned_back(&self, pool: &Pool) -> Option<PgTable> {
         let (next, before) = (pool.next.as_ref()?, self.tables_before(pool));
         let is_back = |device: &DeviceId| {
@@ -100,7 +99,6 @@ impl MetaState {
     }
 
     /// The places of a pool that moves, as [`crate::Command::Divert`] would leave them; `None`: as they are.
-    #[must_use]
     pub fn diverted(&self, pool: &Pool, from: &BTreeSet<DeviceId>, to: &BTreeSet<DeviceId>) -> Option<PgTable> {
         let (next, before) = (pool.next.as_ref()?, self.tables_before(pool));
         if from.is_empty() || before.len() > DIVERSIONS_MAX {

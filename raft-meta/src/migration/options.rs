@@ -12,7 +12,6 @@ use xsan_types::PoolId;
 
 impl MetaState {
     /// The commands that make `changes`: one [`Command::SetOptions`], or the older commands while older hosts may be members.
-    #[must_use]
     pub fn option_commands(&self, target: Target, changes: Changes) -> Vec<Command> {
         if changes.is_empty() {
             return Vec::new();

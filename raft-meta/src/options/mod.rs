@@ -30,7 +30,6 @@ impl TryFrom<u16> for Tag {
 
 impl Tag {
     /// Its row in the table.
-    #[must_use]
     pub fn definition(self) -> &'static Definition {
         TABLE.iter().find(|option| option.tag == self).expect("every tag comes from the table")
     }
@@ -101,7 +100,6 @@ pub enum Target {
 
 impl Target {
     /// The scope of its options.
-    #[must_use]
     pub fn scope(&self) -> Scope {
         match self {
             Self::Volume(_) => Scope::Volume,
@@ -115,7 +113,6 @@ impl Target {
 pub type Changes = BTreeMap<Tag, Option<u64>>;
 
 /// The terms of a policy after `changes`.
-#[must_use]
 pub fn changed_terms(mut terms: Terms, changes: &Changes) -> Terms {
     for (tag, value) in changes {
         if let Some(term) = tag.term() {
@@ -136,7 +133,6 @@ pub(crate) fn put<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>)
 
 impl MetaState {
     /// The value of an option: the one that was set, or its default.
-    #[must_use]
     pub fn option(&self, target: Target, tag: Tag) -> Option<u64> {
         let stored = match (&target, tag.term()) {
             (Target::Policy(name), Some(term)) => self.policies.named.get(name).and_then(|terms| terms.get(&term)),
@@ -150,7 +146,6 @@ impl MetaState {
     }
 
     /// Whether an option has a value other than 0: a flag is `true`, or a choice is not the first word.
-    #[must_use]
     pub fn flag(&self, target: Target, tag: Tag) -> bool {
         self.option(target, tag).is_some_and(|value| value != 0)
     }

@@ -50,7 +50,6 @@ pub fn parse_percent(text: &str) -> Result<u64, String> {
 
 impl Definition {
     /// The accepted values, for help and error messages.
-    #[must_use]
     pub fn syntax(&self) -> String {
         let values = match self.kind {
             Kind::Flag => FLAG_WORDS.join(" or "),
@@ -118,7 +117,6 @@ impl Definition {
     }
 
     /// A value as users read it.
-    #[must_use]
     pub fn format(&self, value: Option<u64>, state: &MetaState) -> String {
         let Some(value) = value else { return "none".to_owned() };
         let word = |words: &[&str]| Some((*words.get(usize::try_from(value).ok()?)?).to_owned());

@@ -76,7 +76,6 @@ pub enum Write {
 
 /// Why a replica stops for good. It must not go on: what it would say could be wrong.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Fault {
     /// The disk of this replica has lost entries that it had confirmed.
     #[error(
@@ -112,7 +111,6 @@ pub enum Fault {
 
 /// Why members were not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum MembershipError {
     /// Only the leader changes members.
     #[error("this replica is not the leader; ask {}", leader.map_or("again after a leader is elected".to_owned(), |id| id.to_string()))]
@@ -154,7 +152,6 @@ pub struct Status {
 
 impl Status {
     /// Whether this replica leads, as far as it knows.
-    #[must_use]
     pub fn leads(&self) -> bool {
         self.leader == Some(self.replica)
     }
@@ -215,7 +212,6 @@ pub struct Stored {
 
 impl Core {
     /// A replica as it was found. A single voter leads at once.
-    #[must_use]
     pub fn new(stored: Stored, ticks: Ticks, seed: u64, automatic_voters: bool) -> Self {
         Self::with_guard(stored, ticks, seed, automatic_voters, None)
     }
@@ -297,19 +293,16 @@ impl Core {
     }
 
     /// The state after the last entry applied.
-    #[must_use]
     pub fn machine(&self) -> &Machine {
         &self.machine
     }
 
     /// Why it has stopped.
-    #[must_use]
     pub fn fault(&self) -> Option<&Fault> {
         self.fault.as_ref()
     }
 
     /// What it knows of itself and the others.
-    #[must_use]
     pub fn status(&self) -> Status {
         Status {
             replica: self.replica,
@@ -325,7 +318,6 @@ impl Core {
     }
 
     /// What of the status changes from one entry to the next: term, leader, last entry applied, whether it has stopped.
-    #[must_use]
     pub fn glance(&self) -> (u64, Option<ReplicaId>, u64, bool) {
         (self.node.raft.term, self.leader(), self.machine.index, self.fault.is_some())
     }
@@ -335,7 +327,6 @@ impl Core {
     }
 
     /// Whether this replica leads, as far as it knows.
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
@@ -347,7 +338,6 @@ impl Core {
     }
 
     /// Whether time matters: a replica that is alone and leads needs no ticks.
-    #[must_use]
     pub fn needs_ticks(&self) -> bool {
         !(self.is_alone() && self.is_leader())
     }
@@ -442,7 +432,6 @@ impl Core {
     }
 
     /// Whether so much waits that callers should wait outside.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.proposals.waiting.len() >= PROPOSALS_MAX
     }

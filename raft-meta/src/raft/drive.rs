@@ -388,7 +388,6 @@ impl Core {
     // Own snapshots.
 
     /// Whether a follower waits for a newer snapshot than the one on disk.
-    #[must_use]
     pub fn wants_snapshot(&self) -> bool {
         self.node.store().wanted.get() && self.machine.index > self.node.store().snapshot.0
     }
@@ -404,7 +403,6 @@ impl Core {
 
     /// A log that starts as late as the snapshot on disk allows, but keeps at most `keep_bytes` for late followers: its header,
     /// state and entries. It replaces the old one; then [`Core::log_cut`] is called.
-    #[must_use]
     pub fn shorter_log(&self, keep_bytes: usize) -> (LogHeader, HardState, Vec<LogEntry>) {
         let log = self.node.store();
         let mut base = log.snapshot.0;

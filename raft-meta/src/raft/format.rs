@@ -80,7 +80,6 @@ pub(crate) fn is_intact(file: &str, bytes: &[u8]) -> bool {
 }
 
 /// A log with the entries it starts with: the content of a new file.
-#[must_use]
 pub fn encode_log(header: &LogHeader, state: &HardState, entries: &[LogEntry]) -> Vec<u8> {
     let mut bytes = file_header(LOG_MAGIC, RAFT_LOG_VERSION, header.cluster);
     for number in [header.replica.0, header.start, header.base_index, header.base_term] {
@@ -92,7 +91,6 @@ pub fn encode_log(header: &LogHeader, state: &HardState, entries: &[LogEntry]) -
 }
 
 /// Frames of `state` and `entries`, numbered from `number`; at least one. Each must be flushed before the next is appended.
-#[must_use]
 pub fn encode_frames(number: u64, state: &HardState, entries: &[LogEntry]) -> Vec<Vec<u8>> {
     let mut frames = Vec::new();
     let mut rest = entries;
@@ -171,7 +169,6 @@ fn read_frame(bytes: &[u8], offset: usize) -> Option<RaftFrame> {
 }
 
 /// Where the next verified frame starts, at or after `from`: how a reader goes on behind damage.
-#[must_use]
 pub fn next_frame_at(log: &[u8], from: usize) -> Option<usize> {
     let mut markers = log.get(from..)?.windows(FRAME_MARKER.len()).enumerate();
     markers.find_map(|(at, window)| {
@@ -269,7 +266,6 @@ fn read_replicas(reader: &mut Reader<'_>) -> Option<Vec<ReplicaId>> {
 }
 
 /// What a replica knows after some entry.
-#[must_use]
 pub fn encode_raft_snapshot(machine: &Machine) -> Vec<u8> {
     let mut bytes = file_header(SNAPSHOT_MAGIC, machine.state.version().min(SNAPSHOT_VERSION), machine.state.cluster);
     for number in [machine.index, machine.term, machine.digest] {

@@ -47,7 +47,6 @@ pub struct GroupOptions {
 
 impl GroupOptions {
     /// For so long at least most voters have heard nothing of a leader when an election replaces it.
-    #[must_use]
     pub fn silence_min(&self) -> Duration {
         self.tick * self.ticks.election
     }
@@ -269,19 +268,16 @@ impl RaftGroup {
     }
 
     /// This replica. The id changes when a damaged replica is replaced.
-    #[must_use]
     pub fn replica(&self) -> ReplicaId {
         ReplicaId(self.shared.replica.load(Ordering::Relaxed))
     }
 
     /// What keeps this replica from working.
-    #[must_use]
     pub fn condition(&self) -> Condition {
         self.shared.condition().clone()
     }
 
     /// The committed history that this host knows of.
-    #[must_use]
     pub fn known_history(&self) -> &Arc<KnownHistory> {
         &self.shared.known
     }
@@ -317,7 +313,6 @@ impl RaftGroup {
     }
 
     /// Whether another host may have a newer history, and need the data that this one calls garbage. Only for a guarded replica.
-    #[must_use]
     pub fn may_be_outdated(&self) -> bool {
         let Shared { has_asked, takes_messages, known, .. } = &*self.shared;
         let is_asking = !has_asked.load(Ordering::Acquire) || !*takes_messages.borrow();
@@ -325,20 +320,17 @@ impl RaftGroup {
     }
 
     /// Whether the host was suspended, and the replica has not noticed that yet. It takes a system call.
-    #[must_use]
     pub fn was_just_suspended(&self, env: &Env) -> bool {
         let last = *self.shared.clocks.borrow();
         ClockReading::take(env).has_jumped_since(&last)
     }
 
     /// The position of the view.
-    #[must_use]
     pub fn position(&self) -> Position {
         self.shared.view().position
     }
 
     /// What a copy at position `stored` lacks; `None` if it is at least as new as the view.
-    #[must_use]
     pub fn update_after(&self, stored: Position) -> Option<Update> {
         let view = self.shared.view();
         (view.position > stored).then(|| Update {
@@ -366,7 +358,6 @@ impl RaftGroup {
     }
 
     /// Who leads, who votes, how far this replica is; follows every change.
-    #[must_use]
     pub fn status(&self) -> watch::Receiver<Status> {
         self.shared.status.subscribe()
     }

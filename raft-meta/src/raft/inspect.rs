@@ -64,7 +64,6 @@ pub struct GroupLogReport {
 }
 
 /// Decodes as much of a log as can be verified.
-#[must_use]
 pub fn inspect_group_log(bytes: &[u8]) -> GroupLogReport {
     let header = match decode_raft_log_header(bytes) {
         Ok(header) => format!(
@@ -135,7 +134,6 @@ pub struct GroupSnapshotReport {
 }
 
 /// Decodes a snapshot. It is one checksummed piece: damaged, nothing of it is shown.
-#[must_use]
 pub fn inspect_group_snapshot(bytes: &[u8]) -> GroupSnapshotReport {
     let read = decode_raft_snapshot(bytes);
     let members = read.as_ref().map(|Machine { index, term, digest, configuration, members, .. }| {

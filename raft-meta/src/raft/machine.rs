@@ -35,19 +35,16 @@ pub struct Configuration {
 
 impl Configuration {
     /// Whether two majorities are needed now.
-    #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
     /// Whether `replica` is in it, in whatever role.
-    #[must_use]
     pub fn contains(&self, replica: ReplicaId) -> bool {
         [&self.voters, &self.learners, &self.outgoing, &self.learners_next].iter().any(|list| list.contains(&replica))
     }
 
     /// Whether the library would take it: it stops the process for one that it does not like.
-    #[must_use]
     pub fn is_sound(&self) -> bool {
         let once = |list: &[ReplicaId]| {
             list.iter().enumerate().all(|(at, id)| id.0 != 0 && !list.get(at + 1..).unwrap_or_default().contains(id))
@@ -105,7 +102,6 @@ pub enum Applied {
 
 impl Machine {
     /// Before anything is known.
-    #[must_use]
     pub fn new(state: MetaState) -> Self {
         Self {
             index: 0,

@@ -143,7 +143,6 @@ pub struct Message {
 
 /// Why a message was not taken. Nothing of it had an effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum MessageError {
     /// Of a newer release.
     #[error(
@@ -169,7 +168,6 @@ pub enum MessageError {
 }
 
 /// The bytes of a message.
-#[must_use]
 pub fn encode(message: &Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(128);
     bytes.put_u16(MESSAGE_VERSION);
@@ -283,7 +281,6 @@ fn read_agreement(kind: Kind, reader: &mut Reader<'_>) -> Option<Agreement> {
 
 impl Agreement {
     /// A message of this kind with nothing in it.
-    #[must_use]
     pub fn new(kind: Kind) -> Self {
         Self {
             kind,

@@ -70,7 +70,6 @@ pub enum Next {
 
 impl Input {
     /// The members as `machine` knows them; `is_current` says who has nearly all entries.
-    #[must_use]
     pub fn new(machine: &Machine, leader: ReplicaId, is_current: &dyn Fn(ReplicaId) -> bool) -> Self {
         let youngest = |node: NodeId| machine.members.values().filter(|m| m.node == node).map(|m| m.since).max();
         let hosts = || {
@@ -129,7 +128,6 @@ fn domain(state: &MetaState, id: NodeId, node: Option<&Node>) -> [String; 3] {
 }
 
 /// The next step; `None`: the voters are as they should be, or nothing can be done about it now.
-#[must_use]
 pub fn next_step(input: &Input) -> Option<Next> {
     let wanted = wanted_voters(input);
     if wanted.is_empty() {

@@ -38,7 +38,6 @@ impl MetaState {
     }
 
     /// For a disk with this stamp, the generation of each volume from which its contents belong to a discarded history.
-    #[must_use]
     pub fn discarded_generations(&self, device: DeviceId, stamp: u64) -> BTreeMap<VolumeId, Generation> {
         let Some(disk) = self.discarded_disk(device).filter(|disk| stamp < disk.stamp) else { return BTreeMap::new() };
         let reused = |id| self.record::<ReusedGeneration>(Some(id), &disk.recoveries.to_string()).ok().flatten();
@@ -69,7 +68,6 @@ pub struct History {
 
 impl History {
     /// Its description for the operator. `time_of` formats milliseconds since 1970.
-    #[must_use]
     pub fn in_words(&self, time_of: fn(u64) -> String) -> String {
         let mut lines = vec![format!("the history of {}, up to log entry {}", self.nodes.join(", "), self.last_index)];
         lines.extend(self.last_shared_millis.map(|at| format!("last dated event that it shares: {}", time_of(at))));

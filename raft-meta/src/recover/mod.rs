@@ -33,7 +33,6 @@ pub(crate) struct Recoveries {
 
 impl MetaState {
     /// How often the cluster was recovered. Log positions are comparable only if this is equal.
-    #[must_use]
     pub fn recoveries(&self) -> u64 {
         self.safeguards.recoveries.count
     }
@@ -44,14 +43,12 @@ impl MetaState {
     }
 
     /// Whether a recovery has left a node out, so that it must join again.
-    #[must_use]
     pub fn is_left_out(&self, node: NodeId) -> bool {
         self.hosts.nodes.get(&node).is_some_and(|record| self.safeguards.recoveries.fenced.contains(&record.replica))
     }
 
     /// Whether the cluster refuses the disk of a device. A recovery gives up the disks of the nodes that it leaves out without
     /// having seen them, so those are accepted again until they are removed, unless they may have another history.
-    #[must_use]
     pub fn is_refused(&self, device: DeviceId) -> bool {
         let is_left_out = self.devices.get(&device).is_some_and(|record| self.is_left_out(record.node));
         let is_discarded =
@@ -71,7 +68,6 @@ impl MetaState {
 
     /// Whether the disks may have a newer state of the volume than its register. Until the suspicion is cleared the register
     /// cannot change, and nodes must free nothing by it.
-    #[must_use]
     pub fn is_held(&self, volume: VolumeId) -> bool {
         self.safeguards.recoveries.held.contains(&volume)
     }

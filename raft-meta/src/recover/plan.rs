@@ -111,7 +111,6 @@ pub struct Plan {
 impl Plan {
     /// The first snapshot of the new Raft group, under a new certificate authority. The coordinator is its only voter; it
     /// promotes the others when they run.
-    #[must_use]
     pub fn machine(&self, authority: Authority) -> Machine {
         let mut state = self.state.clone();
         state.hosts.authority = Some(authority);

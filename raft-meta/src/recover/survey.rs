@@ -87,7 +87,6 @@ struct IntactReplica {
 
 impl Metadata {
     /// A state without a log: it may lack entries that its host has acted on.
-    #[must_use]
     pub fn of_copy(state: MetaState, term: u64, index: u64) -> Self {
         let (replica, committed, is_halted, heard, conflicting) = Default::default();
         let copy = Self { term, index, state, replica, committed, is_halted, heard, conflicting };
@@ -101,7 +100,6 @@ impl Metadata {
     }
 
     /// The newest metadata of a host, from its replica, the copies on its disks, and its [`HISTORY_FILE`](crate::raft::HISTORY_FILE).
-    #[must_use]
     pub fn of_host(replica: Option<Self>, copies: BTreeMap<DeviceId, Self>, history: Option<&[u8]>) -> Option<Self> {
         let own = replica.as_ref().or(copies.values().max_by_key(|copy| copy.rank()))?.committed.clone();
         let (copies, others): (BTreeMap<_, _>, _) =
@@ -180,7 +178,6 @@ impl Metadata {
     }
 
     /// The greater is the newer. Of two at the same position, the intact replica is preferred.
-    #[must_use]
     pub fn rank(&self) -> (u64, u64, u64, bool) {
         (self.state.recoveries(), self.term, self.index, self.replica.is_some())
     }
@@ -207,7 +204,6 @@ fn entries_after(machine: &Machine, log: RaftLog) -> Option<(ReplicaId, Vec<LogE
 }
 
 /// Names and contents of the files of a replica that starts from `machine`, in the order in which they must be written.
-#[must_use]
 pub fn new_replica_files(machine: &Machine, replica: ReplicaId) -> [(&'static str, Vec<u8>); 2] {
     let (cluster, index, term) = (machine.state.cluster, machine.index, machine.term);
     let header = LogHeader { cluster, replica, start: 0, base_index: index, base_term: term };

@@ -163,13 +163,11 @@ impl Destination {
     }
 
     /// The volume, as it was last looked up.
-    #[must_use]
     pub fn volume(&self) -> &VolumeInfo {
         &self.volume
     }
 
     /// A warning for the user if the volume could not be marked.
-    #[must_use]
     pub fn warning(&self) -> Option<String> {
         let name = &self.volume.name;
         self.token.is_none().then(|| {

@@ -93,7 +93,6 @@ impl Export {
     }
 
     /// How many bytes will be read.
-    #[must_use]
     pub fn data_bytes(&self) -> u64 {
         bytes_in(&self.ranges)
     }

@@ -98,7 +98,6 @@ struct Readable {
 
 impl Import {
     /// Does nothing yet.
-    #[must_use]
     pub fn new(client: &Client, options: ImportOptions, observer: Observer) -> Self {
         Self {
             job: Job { client: client.clone(), options: Arc::new(options), observer },

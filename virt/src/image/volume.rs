@@ -102,7 +102,6 @@ pub async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Error> 
 }
 
 /// The error for a volume that cannot be read or written.
-#[must_use]
 pub fn of_volume(name: &str, cause: &ClientError) -> Error {
     let kind = match cause {
         // The daemon has stopped. That includes a missing socket.

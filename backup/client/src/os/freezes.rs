@@ -40,13 +40,11 @@ impl FreezeRecord {
     }
 
     /// Locks and returns the records that no process has locked.
-    #[must_use]
     pub fn abandoned(node_dir: &Path) -> Vec<Self> {
         Self::read_all(node_dir, |file| file.try_lock().is_ok())
     }
 
     /// The guests of all records, including those that a process has locked.
-    #[must_use]
     pub fn guests(node_dir: &Path) -> Vec<String> {
         Self::read_all(node_dir, |_| true).into_iter().map(|record| record.domain).collect()
     }
@@ -69,7 +67,6 @@ impl FreezeRecord {
     }
 
     /// Whether nobody has removed it.
-    #[must_use]
     pub fn exists(&self) -> bool {
         !self.file.metadata().is_ok_and(|found| found.nlink() == 0)
     }

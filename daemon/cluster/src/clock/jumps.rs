@@ -35,7 +35,6 @@ pub(super) fn span_millis(rule: &Schedule) -> u64 {
 
 impl Jumps {
     /// How many there are.
-    #[must_use]
     pub fn count(&self) -> u32 {
         self.0.iter().map(|group| group.count).fold(0, u32::saturating_add)
     }

@@ -48,7 +48,6 @@ pub struct ClusterTime {
 
 impl ClusterTime {
     /// The time by this host's clock and those of the other hosts.
-    #[must_use]
     pub fn of_clocks(own: u64, mut clocks: Vec<u64>) -> Self {
         clocks.push(own);
         clocks.sort_unstable();
@@ -62,20 +61,17 @@ impl ClusterTime {
     }
 
     /// What a schedule keeps now, so that runs which jumps have caused displace nothing; `None` if it keeps everything.
-    #[must_use]
     pub fn retention(&self, rule: &Schedule) -> Option<Schedule> {
         self.jumps.map(|jumps| jumps.extend(rule))
     }
 
     /// The time by a single clock.
-    #[must_use]
     pub fn of_clock(millis: u64) -> Self {
         Self::of_clocks(millis, Vec::new())
     }
 
     /// How far `clock` is ahead of the others, or behind if negative; `None` if the difference is harmless. If two middle clocks
     /// disagree, both are skewed, because nothing shows which one is right.
-    #[must_use]
     pub fn skew_millis(&self, clock: u64) -> Option<i64> {
         let (ahead, behind) = (clock.saturating_sub(self.millis), self.latest_millis.saturating_sub(clock));
         let skew = i64::try_from(ahead.max(behind)).unwrap_or(i64::MAX);
@@ -109,14 +105,12 @@ pub fn schedule_rules(view: &MetaState) -> impl Iterator<Item = &Schedule> {
 
 impl Member {
     /// The cluster's time. It uses the readings that link probes have brought, and sends no message.
-    #[must_use]
     pub fn time(&self) -> ClusterTime {
         let (timers, clocks, _) = self.compared(&self.view());
         timers.time(&clocks)
     }
 
     /// For how much more running time a timer holds a lock that ends at `until_millis`; 0 if it waits for a clock instead.
-    #[must_use]
     pub fn timed_lock_millis(&self, until_millis: u64) -> u64 {
         let (timers, clocks, _) = self.compared(&self.view());
         if clocks.lacks_readings { 0 } else { timers.millis_until(&clocks, until_millis) }

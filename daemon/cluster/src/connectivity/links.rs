@@ -68,7 +68,6 @@ struct Book {
 
 impl Links {
     /// Knows no node yet.
-    #[must_use]
     pub fn new(endpoint: Endpoint, network: Arc<dyn Network>) -> Arc<Self> {
         let (book, group) = (RwLock::default(), OnceLock::new());
         Arc::new_cyclic(|me| Self { endpoint, network, book, monitor: Mutex::default(), group, me: Weak::clone(me) })
@@ -94,7 +93,6 @@ impl Links {
 
     /// Whether the link to a node loses large messages. Neither heartbeats nor metadata use it then: they would keep
     /// that node up, or in the lead, although it moves no data.
-    #[must_use]
     pub fn is_isolated(&self, node: NodeId) -> bool {
         self.book().peers.get(&node).is_some_and(|peer| peer.is_isolated())
     }
@@ -130,7 +128,6 @@ impl Links {
     }
 
     /// The peer for a node. It connects on first use.
-    #[must_use]
     pub fn peer(&self, node: NodeId) -> Arc<Peer> {
         if let Some(peer) = self.book().peers.get(&node) {
             return Arc::clone(peer);
@@ -150,14 +147,12 @@ impl Links {
     }
 
     /// Connects directly to the known address of a node.
-    #[must_use]
     pub fn connector(&self, node: NodeId) -> Arc<dyn Connect> {
         let links = Weak::clone(&self.me);
         Arc::new(move || connect(&links, node))
     }
 
     /// The storage node of a peer; always the same handle, until [`Links::renew`].
-    #[must_use]
     pub fn storage(&self, node: NodeId) -> Arc<dyn NodeApi> {
         if let Some(storage) = self.book().nodes.get(&node) {
             return Arc::clone(storage);
@@ -195,7 +190,6 @@ impl Links {
     }
 
     /// Whether another node refuses this one as removed. No node refuses one that has just joined.
-    #[must_use]
     pub fn is_removed(&self) -> bool {
         let refuses = |peer: &Peer| {
             Class::ALL.iter().any(|&class| match peer.state(class) {
@@ -207,7 +201,6 @@ impl Links {
     }
 
     /// Nodes whose link is broken, or whose connections fail at `now`. An older failure says nothing: it may be back.
-    #[must_use]
     pub fn unreachable(&self, now: Moment) -> Vec<NodeId> {
         let fails = |peer: &Peer| {
             Class::ALL.iter().any(|&class| match peer.state(class) {

@@ -209,7 +209,6 @@ impl Monitor {
     }
 
     /// The state of all links.
-    #[must_use]
     pub fn report(&self, now: Moment) -> LinkReport {
         let faults = self.links.iter().filter_map(|(&peer, link)| {
             let (fault, since) = link.failures?.verdict?;

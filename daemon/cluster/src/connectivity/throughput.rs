@@ -29,7 +29,6 @@ const ROUND_MIN: Duration = Duration::from_millis(500);
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 /// The journals that `node` would copy if the other host failed, at most.
-#[must_use]
 pub fn journal_bytes(view: &MetaState, node: NodeId) -> u64 {
     view.hosts.served.values().filter(|served| served.node == node).count() as u64 * SEGMENT_BYTES
 }

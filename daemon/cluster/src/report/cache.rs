@@ -80,13 +80,11 @@ impl ReportCache {
     }
 
     /// Whether no heartbeat has carried a version.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries().is_empty()
     }
 
     /// The versions that these nodes confirm now; `None` if one of them does not.
-    #[must_use]
     pub fn versions(&self, nodes: &[NodeId], now: Moment) -> Option<Versions> {
         let entries = self.entries();
         let stamps = nodes.iter().map(|node| Some((*node, entries.get(node)?.stamp(now)?)));

@@ -34,7 +34,6 @@ pub struct LockedOut {
 }
 
 /// An attachment as the admin API shows it.
-#[must_use]
 pub fn disconnected_client(
     view: &MetaState,
     client: &ClientId,
@@ -65,7 +64,6 @@ pub fn unreported_clients(
 
 impl Facts {
     /// The number of connections to a volume: those at its owner, and read-only ones at other nodes.
-    #[must_use]
     pub fn connections(&self, volume: VolumeId) -> usize {
         let others = self.reports().filter(|report| !report.volumes.contains_key(&volume));
         let readers: usize = others.filter_map(|report| report.readers.get(&volume)).sum();
@@ -73,7 +71,6 @@ impl Facts {
     }
 
     /// The clients that use a volume without a known connection.
-    #[must_use]
     pub fn disconnected_clients(&self, volume: VolumeId) -> Vec<DisconnectedClient> {
         let reported = self.reports().filter_map(|report| report.disconnected.get(&volume)).flatten().cloned();
         let has_responded = |id| self.nodes.iter().any(|node| node.id == id && node.reported().is_some());

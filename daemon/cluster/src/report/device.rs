@@ -35,14 +35,12 @@ pub struct DeviceReport {
 
 impl DeviceReport {
     /// Whether it takes no new shards, for want of room on it or below it.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.lacks_room || is_full(self.capacity, self.used)
     }
 }
 
 /// Whether new data finds no room on a device. (One that is nearly so may hold garbage: cleaning begins there.)
-#[must_use]
 pub fn is_full(capacity: u64, used: u64) -> bool {
     capacity > 0 && !has_room(capacity, used)
 }
@@ -109,7 +107,6 @@ impl BackfillReport {
     }
 
     /// The report of a backfill that has not started.
-    #[must_use]
     pub fn of(pool: PoolId, device: DeviceId) -> Self {
         Self { pool, device, ..Self::default() }
     }
@@ -160,7 +157,6 @@ pub struct IoCounts {
 
 impl IoCounts {
     /// The counters of a device since it was opened.
-    #[must_use]
     pub fn of_device(node: &Node, device: DeviceId) -> Self {
         let counters = node.counters_of(device);
         Self {
@@ -199,13 +195,11 @@ impl IoCounts {
     }
 
     /// The mean latency of the reads in microseconds, if there are any.
-    #[must_use]
     pub fn read_latency(&self) -> Option<u64> {
         self.read_micros.checked_div(self.reads)
     }
 
     /// The same for writes.
-    #[must_use]
     pub fn write_latency(&self) -> Option<u64> {
         self.write_micros.checked_div(self.writes)
     }

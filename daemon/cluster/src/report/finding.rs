@@ -58,7 +58,6 @@ pub struct Asked {
 
 impl Asked {
     /// What counts for data that lies in several pools; `None`: not known of one of them.
-    #[must_use]
     pub fn of_all(pools: impl Iterator<Item = Option<Self>>) -> Option<Self> {
         let together = |one: Self, other: Self| Self {
             epoch: one.epoch.max(other.epoch),
@@ -96,13 +95,11 @@ impl Finding {
     }
 
     /// Whether it says nothing any more: it was taken over by others since.
-    #[must_use]
     pub fn is_outdated(&self, view: &MetaState) -> bool {
         view.volume(self.volume).is_none_or(|volume| volume.register().generation > self.generation.next())
     }
 
     /// Whether it replaces what was known.
-    #[must_use]
     pub fn replaces(&self, known: &Self) -> bool {
         // Another copy of the same finding may not have been renewed under the newest maps.
         let is_older_copy = self.is_last
@@ -114,7 +111,6 @@ impl Finding {
 
 /// A number that changes whenever something may have become of a pool's data that no owner noticed: it was moved, or a device is served by
 /// another node, which means that it began empty, or was given up.
-#[must_use]
 pub fn layout(view: &MetaState, pool: &Pool) -> u64 {
     let mut hasher = blake3::Hasher::new();
     let mut devices = BTreeSet::new();

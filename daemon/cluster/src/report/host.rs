@@ -48,7 +48,6 @@ pub struct LinkReport {
 
 impl LinkReport {
     /// Whether a peer runs and exchanges data with this host, so that its guests may be running too.
-    #[must_use]
     pub fn reaches(&self, peer: NodeId) -> bool {
         self.running.contains(&peer) && !self.faults.contains_key(&peer)
     }

@@ -70,13 +70,11 @@ pub struct NodeFacts {
 
 impl NodeFacts {
     /// Either of the two.
-    #[must_use]
     pub fn reported(&self) -> Option<&NodeReport> {
         self.report.as_ref().or(self.while_down.as_ref())
     }
 
     /// The class that a device will get when the feature version permits that. A new cluster reaches it with its first pool.
-    #[must_use]
     pub fn detected_class(&self, device: DeviceId) -> Option<&str> {
         self.report.as_ref()?.disks.get(&device)?.class.as_deref()
     }
@@ -228,7 +226,6 @@ pub struct NodeReport {
 
 impl Facts {
     /// Whether a device's node answers, and does not serve it.
-    #[must_use]
     pub fn is_missing(&self, device: DeviceId) -> bool {
         let Some(record) = self.view.devices.get(&device) else { return false };
         let report = self.nodes.iter().find(|node| node.id == record.node).and_then(|node| node.report.as_ref());
@@ -236,7 +233,6 @@ impl Facts {
     }
 
     /// Whether a device has failed. What it holds may still be read, but nobody should count on that.
-    #[must_use]
     pub fn has_failed(&self, device: DeviceId) -> bool {
         self.reports().flat_map(|report| &report.devices).any(|reported| reported.id == device && reported.failed)
     }
@@ -247,7 +243,6 @@ impl Facts {
     }
 
     /// A served volume; of two that both believe to serve it, the one that does not wait.
-    #[must_use]
     pub fn volume(&self, id: VolumeId) -> Option<&VolumeReport> {
         let reported = self.reports().filter_map(|report| report.volumes.get(&id));
         reported.min_by_key(|volume| volume.state != "serving")

@@ -39,7 +39,6 @@ pub struct Growth {
 
 impl Growth {
     /// After how many seconds so many bytes more are taken.
-    #[must_use]
     pub fn seconds_for(&self, bytes: u64) -> u64 {
         let seconds = u128::from(bytes) * u128::from(self.seconds) / u128::from(self.bytes.max(1));
         u64::try_from(seconds).unwrap_or(u64::MAX)

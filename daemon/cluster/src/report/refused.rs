@@ -46,7 +46,6 @@ impl RefusedClients {
     }
 
     /// The refusals to report, in an order that repetitions do not change.
-    #[must_use]
     pub fn recent(&self, now: Moment) -> Vec<RefusedClient> {
         let mut kept = self.kept();
         kept.retain(|(_, at)| now.since(*at) < KEPT_FOR);

@@ -99,7 +99,6 @@ pub enum Shortage {
 
 impl Account {
     /// Whether a recount or cleaning may gain enough to be worthwhile.
-    #[must_use]
     pub fn has_work(&self, shortage: Shortage) -> bool {
         match shortage {
             Shortage::Pressure => {
@@ -131,7 +130,6 @@ pub struct PlainData {
 
 impl PlainData {
     /// What an engine reports; `None` if it does not encrypt.
-    #[must_use]
     pub fn of(engine: &Engine) -> Option<Self> {
         let status = engine.encryption();
         status.is_enabled.then_some(Self {
@@ -144,7 +142,6 @@ impl PlainData {
     }
 
     /// Whether an owner can do nothing more about it: snapshots or a parent keep the rest.
-    #[must_use]
     pub fn is_held(&self, view: &MetaState, volume: &Volume) -> bool {
         let is_pinned = self.is_in_snapshots && !volume.register().pins.is_empty();
         self.live_bytes == 0 && !self.is_converting && (is_pinned || view.plain_parent(volume.id).is_some())
@@ -160,7 +157,6 @@ impl Space {
     }
 
     /// About what [`Self::unclassified_bytes`] take after compression.
-    #[must_use]
     pub fn unclassified_stored_bytes(&self) -> u64 {
         let saved = u128::from(self.unclassified_bytes) * u128::from(self.saved_bytes.min(self.live_bytes));
         self.unclassified_bytes - (saved / u128::from(self.live_bytes.max(1))) as u64
@@ -168,7 +164,6 @@ impl Space {
 
     /// The bytes and live bytes in the bucket of one of the volume's pools. Never too few: data that is not known to be in
     /// another pool's bucket counts.
-    #[must_use]
     pub fn cold_in(&self, pool: PoolId) -> (u64, u64) {
         match self.newest_cold_pool {
             Some((newest, bytes, live)) if newest == pool => (bytes, live),
@@ -181,26 +176,22 @@ impl Space {
 
     /// Whether there is nothing to do about what the volume has elsewhere: its snapshots need it.
     /// Without snapshots the next checkpoint drops it.
-    #[must_use]
     pub fn is_held_elsewhere(&self, volume: &Volume) -> bool {
         self.elsewhere_segments > 0 && self.elsewhere_bytes == 0 && !volume.register().pins.is_empty()
     }
 
     /// Whether the volume should have an owner that reclaims its garbage.
-    #[must_use]
     pub fn needs_cleaning(&self, view: &MetaState) -> bool {
         !self.is_settled && view.version() >= COMPACTION_SINCE
     }
 
     /// What is stored, known not to be live, and needed by no snapshot.
-    #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
         let stored = self.stored_bytes + self.saved_bytes + self.borrowed_bytes + self.cold_live_bytes;
         stored.saturating_sub(self.live_bytes).saturating_sub(self.unclassified_bytes).saturating_sub(self.held_bytes)
     }
 
     /// What of that cleaning gives back.
-    #[must_use]
     pub fn cleanable_bytes(&self) -> u64 {
         if let Some(account) = self.account {
             return self.stored_bytes.saturating_sub(account.needed_bytes);
@@ -276,7 +267,6 @@ pub struct VolumeReport {
 
 impl VolumeReport {
     /// Whether its requests wait or fail for this cause, among others.
-    #[must_use]
     pub fn waits_for(&self, cause: WaitCause) -> bool {
         self.causes.as_ref().is_some_and(|causes| causes.contains(&cause))
     }
@@ -292,7 +282,6 @@ impl VolumeReport {
 }
 
 /// What an engine says that its volume takes.
-#[must_use]
 pub fn space(status: &VolumeStatus) -> Space {
     let &VolumeStatus { live_bytes, stored_bytes, held_bytes, borrowed_bytes, cold, elsewhere, .. } = status;
     // The live list also has cold segments, and those of a clone's parents.
@@ -326,7 +315,6 @@ pub fn space(status: &VolumeStatus) -> Space {
 }
 
 /// The report of a volume, as far as its engine knows it.
-#[must_use]
 pub fn volume_report(status: &VolumeStatus, clients: usize) -> VolumeReport {
     let (state, reason) = match &status.health {
         Health::Serving => ("serving", None),

@@ -13,7 +13,6 @@ use xsan_types::VolumeId;
 const DESCRIBED: usize = 3;
 
 /// The schedule as if it had only this guest.
-#[must_use]
 pub fn alone(schedule: &BackupSchedule, guest: &GuestRun) -> BackupSchedule {
     let mut alone = schedule.clone();
     alone.settings.volumes.clone_from(&guest.volumes);
@@ -22,7 +21,6 @@ pub fn alone(schedule: &BackupSchedule, guest: &GuestRun) -> BackupSchedule {
 }
 
 /// Whether the attempt that started at `now_millis` must store a guest. The retry of another guest must not displace its history.
-#[must_use]
 pub fn is_due(view: &MetaState, schedule: &BackupSchedule, guest: &GuestRun, now_millis: u64) -> bool {
     guest.is_deferred
         || guest.failures > 0
@@ -54,7 +52,6 @@ fn listed(guests: &[(&str, String)]) -> String {
 }
 
 /// The error of an attempt, if any of its guests has one.
-#[must_use]
 pub fn error(guests: &[GuestRun]) -> Option<String> {
     let failed = Vec::from_iter(guests.iter().filter_map(|run| Some((run.name.as_str(), run.error.clone()?))));
     let all = counted(guests.len(), "guest");
@@ -62,7 +59,6 @@ pub fn error(guests: &[GuestRun]) -> Option<String> {
 }
 
 /// See [`xsan_cluster::backup_tasks::AllGuests::retry`].
-#[must_use]
 pub fn retry(guests: &[GuestRun]) -> Option<u32> {
     guests.iter().filter(|run| run.is_deferred || run.failures > 0).map(|run| run.failures).min()
 }

@@ -57,7 +57,6 @@ fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
 }
 
 /// The volumes of a schedule that can be backed up.
-#[must_use]
 pub fn volumes<'a>(view: &'a MetaState, schedule: &BackupSchedule) -> Vec<&'a Volume> {
     let withheld = plain::withheld(view, schedule);
     let usable = schedule.settings.volumes.difference(&withheld).filter(|id| skip_reason(view, **id).is_none());
@@ -116,7 +115,6 @@ fn overdue_seconds(due_millis: u64, every_seconds: u32, now_millis: u64) -> Opti
 }
 
 /// Whether a schedule has anything to back up.
-#[must_use]
 pub fn has_work(view: &MetaState, schedule: &BackupSchedule) -> bool {
     let is_usable = |volume: &VolumeId| skip_reason(view, *volume).is_none();
     schedule.settings.volumes.iter().any(is_usable) || AllGuests::of(view, schedule.id).is_some()
@@ -139,7 +137,6 @@ fn usable_nodes(view: &MetaState, schedule: &BackupSchedule) -> Vec<NodeId> {
 }
 
 /// The attempt in progress, unless its node is down or removed.
-#[must_use]
 pub fn live_attempt(view: &MetaState, schedule: &BackupSchedule) -> Option<BackupAttempt> {
     schedule.running.filter(|attempt| is_live(view, attempt))
 }
@@ -171,7 +168,6 @@ pub enum Step {
 }
 
 /// Decides the leader's next step. With `one_process`, all nodes share a daemon.
-#[must_use]
 pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
     // This counts as a failure: if the backup has crashed its node, it must not crash all others in quick succession.
     let lost = view.backup_schedules.values().filter(|it| live_attempt(view, it).is_none());

@@ -9,7 +9,6 @@ use xsan_cluster::backup_tasks::{AllGuests, AllowPlain, GuestRun, scheduled_volu
 use xsan_types::{ErrorKind, VolumeId};
 
 /// A schedule of an older release has the consent if it may be storing secrets already, so that an upgrade stops no backup.
-#[must_use]
 pub fn is_allowed(view: &MetaState, schedule: &BackupSchedule) -> bool {
     let stores_secrets = || {
         // Only the host of a single guest knows whether it has a TPM.
@@ -26,13 +25,11 @@ pub fn record_inherited(view: &MetaState, records: &mut Transaction, name: &Name
 }
 
 /// Whether a volume is encrypted, or has the state of a TPM.
-#[must_use]
 pub fn is_secret(view: &MetaState, id: VolumeId) -> bool {
     view.volume(id).is_some_and(|it| view.encrypts(id) || is_tpm_state(it.name.as_str(), it.register().size))
 }
 
 /// The listed volumes that a schedule leaves out, because it may not store them. A guest is stored entirely or not at all.
-#[must_use]
 pub fn withheld(view: &MetaState, schedule: &BackupSchedule) -> BTreeSet<VolumeId> {
     let has_guests =
         AllGuests::of(view, schedule.id).is_some() || !matches!(ScheduledGuest::of(view, schedule.id), Ok(None));
@@ -44,7 +41,6 @@ pub fn withheld(view: &MetaState, schedule: &BackupSchedule) -> BTreeSet<VolumeI
 }
 
 /// Whether a restore must encrypt: the `original` is encrypted, or was according to its backup, or nobody knows.
-#[must_use]
 pub fn was_encrypted(view: &MetaState, original: Option<VolumeId>, recorded: Option<bool>) -> bool {
     let now = original.and_then(|id| view.volume(id)).map(|volume| view.encrypts(volume.id));
     now == Some(true) || recorded.or(now).unwrap_or(true)
@@ -60,14 +56,12 @@ pub fn secrets(view: &MetaState, volumes: impl IntoIterator<Item = VolumeId>, wi
 }
 
 /// The [`secrets`] that a schedule is known to have.
-#[must_use]
 pub fn secrets_of(view: &MetaState, schedule: &BackupSchedule) -> Option<String> {
     let with_tpm = GuestRun::all(view, schedule.id).into_iter().filter(|run| run.has_tpm).map(|run| run.name);
     secrets(view, scheduled_volumes(view, schedule), &Vec::from_iter(with_tpm))
 }
 
 /// Why a schedule does not store these [`secrets`].
-#[must_use]
 pub fn refusal(name: &Name, secrets: &str) -> ApiError {
     let advice = format!(
         "use a new, encrypted repository with `{}`, or accept plain text with `{}`",

@@ -8,13 +8,11 @@ use xsan_cluster::zone::Zone;
 use xsan_types::VolumeId;
 
 /// The label that a schedule's backups start with. It includes the ID, so a later schedule of the same name does not prune them.
-#[must_use]
 pub fn series(name: &Name, schedule: &BackupSchedule) -> String {
     format!("{name}-{:08x}", schedule.id)
 }
 
 /// The label of the backups of one attempt's snapshots.
-#[must_use]
 pub fn label(series: &str, number: u64) -> String {
     format!("{series}#{number}")
 }
@@ -68,7 +66,6 @@ pub struct Retention {
 
 impl Retention {
     /// The IDs of the backups to delete.
-    #[must_use]
     pub fn outdated(&self, backups: &[Stored]) -> Vec<u128> {
         let mut volumes: BTreeMap<VolumeId, Vec<(u64, &Stored)>> = BTreeMap::new();
         for backup in backups.iter().filter(|backup| self.volumes.contains(&backup.volume)) {
@@ -81,7 +78,6 @@ impl Retention {
 
     /// As [`Self::outdated`], without the disks of the backups of guests that stay. The volumes of a guest have further backups
     /// if its attempts fail, or another guest shares them, and those must not displace its history.
-    #[must_use]
     pub fn outdated_with(&self, backups: &[Stored], guests: &[StoredGuest]) -> Vec<u128> {
         let by_id: BTreeMap<u128, &Stored> = backups.iter().map(|backup| (backup.id, backup)).collect();
         // A backup of a guest counts as one of a volume, with its position as the ID.

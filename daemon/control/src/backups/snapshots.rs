@@ -9,7 +9,6 @@ use xsan_types::VolumeId;
 const PREFIX: &str = "backup-schedule-";
 
 /// The name of the snapshots that an attempt creates.
-#[must_use]
 pub fn name(id: u32, number: u64) -> String {
     format!("{PREFIX}{id:08x}-{number}")
 }
@@ -34,7 +33,6 @@ fn delete(view: &MetaState, volume: VolumeId, snapshot: &Snapshot, now_millis: u
 }
 
 /// The newest attempt before `current` that left snapshots and did not succeed. Completing it reuses the data that it sent.
-#[must_use]
 pub fn interrupted(view: &MetaState, schedule: &BackupSchedule, current: u64) -> Option<u64> {
     let succeeded = schedule.success.map_or(0, |success| success.attempt.number);
     let snapshots = super::volumes(view, schedule).into_iter().flat_map(|volume| of_volume(view, volume.id));
@@ -43,7 +41,6 @@ pub fn interrupted(view: &MetaState, schedule: &BackupSchedule, current: u64) ->
 }
 
 /// The usable volumes of a schedule that have the snapshot of an attempt.
-#[must_use]
 pub fn volumes_with<'a>(view: &'a MetaState, schedule: &BackupSchedule, number: u64) -> Vec<&'a Volume> {
     let name = name(schedule.id, number);
     super::volumes(view, schedule)
@@ -53,13 +50,11 @@ pub fn volumes_with<'a>(view: &'a MetaState, schedule: &BackupSchedule, number: 
 }
 
 /// Deletes the snapshots that are older than those of attempt `stored`, which are the next base.
-#[must_use]
 pub fn superseded(view: &MetaState, schedule: &BackupSchedule, stored: u64, now_millis: u64) -> Vec<Command> {
     delete_where(view, schedule, stored, now_millis, |number| number < stored)
 }
 
 /// Deletes the snapshots of one attempt.
-#[must_use]
 pub fn of_attempt(view: &MetaState, schedule: &BackupSchedule, number: u64, now_millis: u64) -> Vec<Command> {
     delete_where(view, schedule, number, now_millis, |other| other == number)
 }

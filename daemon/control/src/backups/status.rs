@@ -22,14 +22,12 @@ pub(super) fn run(view: &MetaState, attempt: BackupAttempt) -> BackupRun {
 }
 
 /// Whether all nodes that may run a schedule were removed.
-#[must_use]
 pub fn has_no_node(view: &MetaState, schedule: &BackupSchedule) -> bool {
     let allowed = &schedule.settings.nodes;
     !allowed.is_empty() && allowed.iter().all(|node| view.node(*node).is_none())
 }
 
 /// How to give a schedule other nodes.
-#[must_use]
 pub fn node_advice(name: &str) -> String {
     format!(
         "run `{}`, or name the nodes that reach its repository with --node",
@@ -38,7 +36,6 @@ pub fn node_advice(name: &str) -> String {
 }
 
 /// The status of one schedule.
-#[must_use]
 pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis: u64) -> BackupScheduleInfo {
     let settings = &schedule.settings;
     let usable = scheduled_volumes(view, schedule).into_iter().filter(|id| skip_reason(view, *id).is_none());
@@ -95,7 +92,6 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
 }
 
 /// The status of all schedules.
-#[must_use]
 pub fn infos(view: &MetaState, now_millis: u64) -> Vec<BackupScheduleInfo> {
     view.backup_schedules.iter().map(|(name, schedule)| info(view, name, schedule, now_millis)).collect()
 }
@@ -141,7 +137,6 @@ pub(super) fn transfer(
 }
 
 /// The health problems of all schedules.
-#[must_use]
 pub fn problems(view: &MetaState, now_millis: u64) -> Vec<Problem> {
     let infos = infos(view, now_millis);
     infos

@@ -61,7 +61,6 @@ fn new(every_seconds: u32, now_millis: u64) -> Verification {
 }
 
 /// The same settings, for another repository.
-#[must_use]
 pub fn restarted(old: &Verification, now_millis: u64) -> Verification {
     Verification { depth: old.depth, attempts: old.attempts, ..new(old.every_seconds, now_millis) }
 }
@@ -115,7 +114,6 @@ pub enum Step {
 }
 
 /// Decides the leader's next step. With `one_process`, all nodes share a daemon.
-#[must_use]
 pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
     let propose = |schedule: &BackupSchedule, verification: &Verification| {
         let mut records = Transaction::default();

@@ -20,7 +20,6 @@ pub(super) fn problems(facts: &Facts) -> impl Iterator<Item = Problem> {
 }
 
 /// Reports that schedules keep more than their settings say, which can fill a pool.
-#[must_use]
 pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
     let rule = schedule_rules(view).next()?;
     if time.retention(rule).is_none() {

@@ -69,7 +69,6 @@ fn slowness(disks: &Disks<'_>, id: DeviceId) -> Option<String> {
 }
 
 /// The health of every device, in the order of the nodes.
-#[must_use]
 pub fn health(facts: &Facts) -> Vec<DiskHealth> {
     let reports = facts.nodes.iter().filter_map(|node| node.report.as_ref());
     let disks: Disks<'_> = reports.flat_map(|report| &report.disks).map(|(id, disk)| (*id, disk)).collect();

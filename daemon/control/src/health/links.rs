@@ -25,7 +25,6 @@ pub fn add_to(problems: &mut Vec<Problem>, facts: &Facts) {
 }
 
 /// What to do about a node that runs but has a broken link or a slow disk. Restarting or replacing it would not help.
-#[must_use]
 pub fn advice_for(facts: &Facts, node: NodeId) -> Option<String> {
     advice_among(&causes(facts), facts, node)
 }

@@ -122,7 +122,6 @@ const JOINS_FOR: u64 = 60;
 const SMALL_PERCENT: u64 = 90;
 
 /// Everything, the worst last.
-#[must_use]
 pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     let mut found = Found(Vec::new());
     if let Some(removed) = seen.nodes.iter().find(|node| node.state == NodeState::Removed.to_string()) {
@@ -775,7 +774,6 @@ impl Found {
 }
 
 /// [`all`] problems, and those of links, system disks and metadata copies, which correct the advice for their symptoms.
-#[must_use]
 pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
     if let Some(divergence) = history::divergence(seen) {
         return vec![divergence];

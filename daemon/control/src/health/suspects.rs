@@ -4,7 +4,6 @@ use raft_meta::MetaState;
 use xsan_api::{HealthCode, Problem, Severity, VolumeInfo, command};
 
 /// Advice for a volume whose newer data would be discarded.
-#[must_use]
 pub fn salvage_first(name: &str) -> String {
     format!(
         "copy it with `{}` and check the copy; then \

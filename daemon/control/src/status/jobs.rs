@@ -24,7 +24,6 @@ pub(super) fn of_cluster(
 }
 
 /// The jobs as far as these statuses tell: they omit the engines of volumes that are open only for background work.
-#[must_use]
 pub fn all(
     moves: &[MoveStatus],
     nodes: &[NodeStatus],

@@ -55,7 +55,6 @@ pub struct Observation<'a> {
 }
 
 /// Computes the status.
-#[must_use]
 pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
     compute(observed, Scope::Cluster)
 }

@@ -9,7 +9,6 @@ use xsan_cluster::report::Facts;
 /// `facts` must cover the volume and its origins. Returns `None` if no volume has this name.
 ///
 /// The condition `POOL_FULL` needs the facts of all volumes for a confirmation, because their garbage counts as free space.
-#[must_use]
 pub fn volume_details(facts: &Facts, name: &str, now_millis: u64, nbd_socket: &Path) -> Option<VolumeDetails> {
     let view = &facts.view;
     let pool = view.pools.get(&view.volume_named(name)?.pool)?;

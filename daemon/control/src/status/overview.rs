@@ -11,7 +11,6 @@ use xsan_types::NodeId;
 const DAY_SECONDS: u128 = 24 * 3600;
 
 /// Completes the `status` that was computed from `facts` on node `own`.
-#[must_use]
 pub fn overview(facts: &Facts, own: Option<NodeId>, status: ClusterStatus, policies: Vec<PolicyInfo>) -> Overview {
     let view = &facts.view;
     let location = |id: NodeId| {

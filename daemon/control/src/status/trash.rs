@@ -8,7 +8,6 @@ use xsan_api::{HealthCode, ObjectCondition, ObjectKind, Problem, Severity};
 use xsan_cluster::redundancy::{Condition, Known};
 
 /// The worst that is known of the data of a volume, apart from missing redundancy.
-#[must_use]
 pub fn trash_condition(view: &MetaState, known: &Known<'_>, volume: &Volume) -> Option<ObjectCondition> {
     let name = volume.name.as_str();
     let problem = |code, severity, message: String| Problem::new(code, severity, name, message, "");

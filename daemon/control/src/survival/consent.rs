@@ -11,7 +11,6 @@ use xsan_cluster::report::Facts;
 use xsan_types::DeviceId;
 
 /// The volumes that are not known to be readable without the contents of `destroyed`.
-#[must_use]
 pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
     let view = &facts.view;
     let destroyed: BTreeSet<DeviceId> = destroyed.iter().copied().filter(|device| !view.is_given_up(*device)).collect();

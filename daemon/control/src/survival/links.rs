@@ -64,7 +64,6 @@ pub(crate) fn just_returned(facts: &Facts) -> BTreeSet<NodeId> {
 }
 
 /// All broken links that either end reports. A link to a host that may be dead is not among them.
-#[must_use]
 pub fn broken_links(facts: &Facts) -> Vec<BrokenLink> {
     let reports = || facts.nodes.iter().filter_map(|node| Some((node.id, &node.reported()?.links)));
     let running: BTreeSet<NodeId> =

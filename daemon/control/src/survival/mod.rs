@@ -105,13 +105,11 @@ pub struct Survival {
 }
 
 /// Works out what survives `scenario`.
-#[must_use]
 pub fn assess(facts: &Facts, scenario: &Scenario) -> Survival {
     assess_with(facts, &Known::new(&facts.view, facts.reports()), scenario)
 }
 
 /// As [`assess`], for a caller that has `known` already.
-#[must_use]
 pub fn assess_with(facts: &Facts, known: &Known<'_>, scenario: &Scenario) -> Survival {
     assess_over(facts, known, scenario, &Links::of(facts))
 }

@@ -49,7 +49,6 @@ impl Quorum {
     }
 
     /// How many more failure domains the quorum survives, whichever they are; `None`: the nodes share a process.
-    #[must_use]
     pub fn spare(&self, view: &MetaState, level: FailureDomain) -> Option<usize> {
         let mut domains: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
         for node in self.running.iter().filter_map(|voter| view.node(*voter)) {

@@ -21,7 +21,6 @@ const QUIET_CHECK_EVERY: Duration = Duration::from_secs(600);
 const MISSED_CHECKS_MAX: u32 = 3;
 
 /// The longest time from a change of the metadata to the next check of the problems.
-#[must_use]
 pub fn problem_check_interval(view: &raft_meta::MetaState) -> Duration {
     CHECK_EVERY + PAUSE_PER_VOLUME * u32::try_from(view.volumes.len()).unwrap_or(u32::MAX)
 }

@@ -15,7 +15,6 @@ const HAND_OVER_FOR: Duration = Duration::from_secs(30);
 
 impl Host {
     /// Orders this daemon to stop in a shutdown of the cluster, and paces [`Host::close`] then.
-    #[must_use]
     pub fn shutdown(&self) -> &Gate {
         &self.shutdown
     }

@@ -68,7 +68,6 @@ impl Identity {
     }
 
     /// The text that says it, with its key.
-    #[must_use]
     pub fn text(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).unwrap_or_default()
     }

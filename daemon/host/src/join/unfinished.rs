@@ -25,7 +25,6 @@ pub fn mark(dir: &Path) -> Result<(), ClusterError> {
 }
 
 /// Whether the daemon of the node in `dir` has yet to reach the cluster.
-#[must_use]
 pub fn is_marked(dir: &Path) -> bool {
     dir.join(MARKER).exists()
 }

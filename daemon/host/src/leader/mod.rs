@@ -33,7 +33,6 @@ pub struct LeaderState {
 
 impl LeaderState {
     /// For how many seconds devices have been offline; empty unless this process leads.
-    #[must_use]
     pub fn away(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
         self.absences.lock().unwrap_or_else(PoisonError::into_inner).reported(now)
     }

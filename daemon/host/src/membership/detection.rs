@@ -49,7 +49,6 @@ pub struct Beats(mpsc::Sender<Heard>);
 
 impl Beats {
     /// A queue and its reader.
-    #[must_use]
     pub fn new() -> (Self, mpsc::Receiver<Heard>) {
         let (sender, receiver) = mpsc::channel(BEATS_MAX);
         (Self(sender), receiver)

@@ -117,7 +117,6 @@ impl Coordinator {
 
     /// After [`Coordinator::plan`] has refused: the names and new addresses of the nodes that have moved, if the cluster lacks
     /// nothing else. [`Coordinator::relocate`] then applies them.
-    #[must_use]
     pub fn moved_nodes(&self) -> BTreeMap<String, String> {
         let session = self.session.borrow();
         let states = session.surveys.iter().filter_map(|survey| Some(&survey.metadata.as_ref()?.state));

@@ -36,7 +36,6 @@ impl Settings {
     }
 
     /// Where the certificate of `admin_listen` comes from.
-    #[must_use]
     pub fn admin_certificate_source(&self) -> CertificateSource {
         if let (Some(chain), Some(key)) = (self.admin_certificate.clone(), self.admin_key.clone()) {
             return CertificateSource::Files { chain, key };

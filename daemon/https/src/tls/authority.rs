@@ -13,7 +13,6 @@ use xsan_cluster::ClusterError;
 use xsan_types::ClusterId;
 
 /// The names of a host without any setting. `address` is `HOST:PORT`.
-#[must_use]
 pub fn default_names(address: &str, host: &str) -> [String; 5] {
     let advertised = address.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
     [advertised, host, "localhost", "127.0.0.1", "::1"].map(str::to_owned)

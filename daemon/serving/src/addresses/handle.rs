@@ -27,7 +27,6 @@ impl ServiceAddresses {
     }
 
     /// The state of each address that this host has, or has tried to configure.
-    #[must_use]
     pub fn reports(&self) -> BTreeMap<VolumeId, AddressReport> {
         self.0.as_deref().map(Leases::reports).unwrap_or_default()
     }

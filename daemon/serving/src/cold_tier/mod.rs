@@ -30,7 +30,6 @@ const PRIVACY_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration
 pub type BucketOpener = Arc<dyn Fn(&str) -> Result<Arc<dyn Objects>, String> + Send + Sync>;
 
 /// Opens real buckets, with the credentials in the environment of the process.
-#[must_use]
 pub fn system_opener(env: &Env) -> BucketOpener {
     let env = env.clone();
     Arc::new(move |place| {
@@ -135,7 +134,6 @@ struct Applied {
 
 impl ColdTiers {
     /// Has no buckets yet.
-    #[must_use]
     pub fn new(env: &Env, registry: &Registry, opener: BucketOpener, peers: &Arc<dyn Peers>) -> Self {
         Self { env: env.clone(), registry: registry.clone(), opener, peers: Arc::clone(peers), known: Mutex::default() }
     }
@@ -182,7 +180,6 @@ impl ColdTiers {
     }
 
     /// The state of each bucket.
-    #[must_use]
     pub fn reports(&self, pools: &BTreeMap<PoolId, Arc<Pool>>) -> BTreeMap<PoolId, TierReport> {
         let (known, now) = (lock(&self.known), self.env.now());
         let report = |(id, Applied { setting, bucket, .. }): (&PoolId, &Applied)| {

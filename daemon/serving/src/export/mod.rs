@@ -29,7 +29,6 @@ const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
 pub(crate) const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The clients that may not write to a volume because another client does.
-#[must_use]
 pub fn blocked_writers(gateway: &Server, volumes: &VolumeManager) -> Vec<KeptOut> {
     let served = volumes.statuses().into_keys();
     let clients = served.flat_map(|volume| gateway.clients(&export_key(volume)).into_iter().map(move |c| (volume, c)));
@@ -54,7 +53,6 @@ pub struct VolumeExport {
 
 impl VolumeExport {
     /// A session on a served volume, which it keeps on this node.
-    #[must_use]
     pub fn new(attached: Arc<Attached>, transport: Transport) -> Self {
         attached.writers.fetch_add(1, Ordering::Relaxed);
         attached.is_requested.store(true, Ordering::Relaxed);
@@ -74,7 +72,6 @@ impl Drop for VolumeExport {
 }
 
 /// The gateway's key for a volume, which a rename does not change.
-#[must_use]
 pub fn export_key(volume: VolumeId) -> String {
     volume.to_string()
 }
@@ -91,7 +88,6 @@ pub(crate) fn snapshot_of_key(key: &str) -> Option<(VolumeId, u64)> {
 }
 
 /// What a client may know of a volume before it opens it.
-#[must_use]
 pub fn volume_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
     view.volume_named(name).map(|volume| info(view, &export_key(volume.id), name, volume.register().size, transport))
 }

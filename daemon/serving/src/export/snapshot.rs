@@ -15,7 +15,6 @@ use xsan_gateway::{
 use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
 /// Volume and snapshot of an export that is called `VOLUME@SNAPSHOT`.
-#[must_use]
 pub fn parts_of(name: &str) -> Option<(&str, &str)> {
     name.split_once('@')
 }
@@ -25,7 +24,6 @@ fn key(volume: VolumeId, pin: u64) -> String {
 }
 
 /// What a client may know of a snapshot before it opens it.
-#[must_use]
 pub fn snapshot_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
     let (volume, snapshot) = parts_of(name)?;
     let volume = view.volume_named(volume)?.id;

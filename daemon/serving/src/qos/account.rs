@@ -33,7 +33,6 @@ pub struct Reservation {
 
 impl Reservation {
     /// `None`: its policy reserves nothing.
-    #[must_use]
     pub fn of(view: &MetaState, volume: VolumeId) -> Option<Self> {
         Some(Self::new(view.reservation(volume)?, view.reservable_iops))
     }

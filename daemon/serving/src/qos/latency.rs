@@ -55,7 +55,6 @@ impl Totals {
     }
 
     /// The requests that all volumes have completed since the process started. It also frees the counters of detached volumes.
-    #[must_use]
     pub fn get(&self) -> IoCounts {
         let mut volumes = lock(&self.0);
         let Volumes { attached, detached } = &mut *volumes;
@@ -87,7 +86,6 @@ pub struct Latency {
 
 impl Latency {
     /// Has counted nothing yet.
-    #[must_use]
     pub fn new(env: &Env) -> Self {
         Self { env: env.clone(), completed: Arc::default(), held: AtomicU64::new(0) }
     }
@@ -131,7 +129,6 @@ impl Latency {
     }
 
     /// The histograms, and the times for which requests were throttled.
-    #[must_use]
     pub fn report(&self, qos: &VolumeQos) -> GuestLatency {
         let (held, gave_way) = (self.held.load(Ordering::Relaxed), qos.throttled_micros());
         GuestLatency {

@@ -61,7 +61,6 @@ pub struct Qos {
 
 impl Qos {
     /// Has no pressure yet.
-    #[must_use]
     pub fn new(env: &Env) -> Arc<Self> {
         let (pressure, sources) = (AtomicU8::default(), Mutex::default());
         Arc::new(Self {
@@ -75,7 +74,6 @@ impl Qos {
     }
 
     /// The guest I/O of the process.
-    #[must_use]
     pub fn totals(&self) -> &latency::Totals {
         &self.totals
     }
@@ -95,7 +93,6 @@ impl Qos {
     }
 
     /// Adds a volume or snapshot, without a reservation.
-    #[must_use]
     pub fn add_volume(self: &Arc<Self>) -> Arc<VolumeQos> {
         Arc::new(VolumeQos {
             qos: Arc::clone(self),
@@ -190,14 +187,12 @@ impl VolumeQos {
     }
 
     /// Whether it recently got less than its reservation, although all other volumes were throttled.
-    #[must_use]
     pub fn is_missed(&self) -> bool {
         let now = self.qos.env.now();
         lock(&self.admission).account(now).is_some_and(|account| account.is_missed(now))
     }
 
     /// The sum of the times for which its requests were throttled.
-    #[must_use]
     pub fn throttled_micros(&self) -> u64 {
         self.throttled_micros.load(Ordering::Relaxed)
     }

@@ -53,7 +53,6 @@ pub struct Serving {
 
 impl Serving {
     /// Serves nothing yet. Loads the findings that the previous process saved in `dir`.
-    #[must_use]
     pub fn new(
         member: &Member,
         volumes: VolumeManager,
@@ -119,37 +118,31 @@ impl Serving {
     }
 
     /// The handle on the cluster.
-    #[must_use]
     pub fn member(&self) -> &Member {
         &self.ownership.member
     }
 
     /// The attached volumes.
-    #[must_use]
     pub fn volumes(&self) -> &VolumeManager {
         &self.ownership.volumes
     }
 
     /// The cluster keys.
-    #[must_use]
     pub fn keys(&self) -> &Arc<Keyring> {
         &self.keys
     }
 
     /// The sources of volumes.
-    #[must_use]
     pub fn sources(&self) -> &Sources {
         &self.sources
     }
 
     /// The pools.
-    #[must_use]
     pub fn pools(&self) -> &Arc<Pools> {
         &self.pools
     }
 
     /// The service addresses.
-    #[must_use]
     pub fn addresses(&self) -> &Arc<ServiceAddresses> {
         &self.addresses
     }
@@ -166,7 +159,6 @@ impl Serving {
     }
 
     /// The number of clients that are connected to a volume here.
-    #[must_use]
     pub fn clients(&self, volume: VolumeId) -> usize {
         self.ownership.clients(volume)
     }

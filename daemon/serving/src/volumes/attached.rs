@@ -160,13 +160,11 @@ impl Attached {
     }
 
     /// The pool that receives its new data.
-    #[must_use]
     pub fn pool(&self) -> PoolId {
         self.store.home().pool
     }
 
     /// The pools in which it may have data.
-    #[must_use]
     pub fn pools(&self) -> Vec<PoolId> {
         let view = self.meta.view();
         view.volume(self.id).map_or_else(|| vec![self.pool()], |volume| view.pools_of(volume).collect())
@@ -178,19 +176,16 @@ impl Attached {
     }
 
     /// Whether several clients may write to it at a time.
-    #[must_use]
     pub fn is_shared(&self) -> bool {
         self.meta.view().is_shared(self.id)
     }
 
     /// What happens to its writes while its pool is full.
-    #[must_use]
     pub fn on_full(&self) -> OnFull {
         self.meta.view().on_full(self.pool())
     }
 
     /// The limit on its live data, in bytes.
-    #[must_use]
     pub fn quota(&self) -> Option<u64> {
         self.meta.view().quota(self.id)
     }
@@ -202,7 +197,6 @@ impl Attached {
     }
 
     /// Its current name.
-    #[must_use]
     pub fn name(&self) -> String {
         self.name.read().expect("name lock").clone()
     }
@@ -219,19 +213,16 @@ impl Attached {
     }
 
     /// Whether it has another owner.
-    #[must_use]
     pub fn has_moved(&self) -> bool {
         self.moved.load(Ordering::Relaxed)
     }
 
     /// Whether it is attached only for the leader to check and repair it.
-    #[must_use]
     pub fn is_for_repair(&self) -> bool {
         self.for_repair.load(Ordering::Relaxed)
     }
 
     /// Whether [`Attached::keep_until`] is in effect.
-    #[must_use]
     pub fn is_kept(&self, now: Moment) -> bool {
         now.0 < self.kept_until.load(Ordering::Relaxed)
     }

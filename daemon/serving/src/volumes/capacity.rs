@@ -56,7 +56,6 @@ pub struct Limits {
 
 impl Limits {
     /// No write is in flight.
-    #[must_use]
     pub fn new(env: &Env, waiting: &Arc<WaitingWrites>) -> Self {
         let (env, waiting) = (env.clone(), Arc::clone(waiting));
         Self {

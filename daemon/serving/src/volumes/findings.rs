@@ -90,7 +90,6 @@ fn groups(attached: &Attached) -> Option<BTreeSet<u32>> {
 
 impl Findings {
     /// Has no findings yet. After `valid_for`, a volume must be checked again.
-    #[must_use]
     pub fn new(env: &Env, valid_for: Duration) -> Self {
         Self {
             env: env.clone(),
@@ -161,7 +160,6 @@ impl Findings {
     }
 
     /// The finding of a volume that is attached, or was until now (`is_last`).
-    #[must_use]
     pub fn of(&self, attached: &Attached, is_last: bool) -> Finding {
         let layouts = lock(&self.layouts);
         let since = Asked::of_all(attached.pools().iter().map(|pool| layouts.get(pool).copied()));
@@ -232,7 +230,6 @@ impl Findings {
     }
 
     /// The retained findings that are still valid.
-    #[must_use]
     pub fn retained(&self, view: &MetaState) -> Vec<Finding> {
         let mut last = lock(&self.last);
         last.retain(|_, finding| !finding.is_outdated(view));
@@ -244,7 +241,6 @@ impl Findings {
     }
 
     /// As [`Findings::retained`], for one volume.
-    #[must_use]
     pub fn retained_of(&self, view: &MetaState, volume: VolumeId) -> Option<Finding> {
         let finding = lock(&self.last).get(&volume).filter(|finding| !finding.is_outdated(view))?.clone();
         Some(if self.has_expired(&finding) { Finding { asked: None, silent: None, ..finding } } else { finding })
@@ -257,7 +253,6 @@ impl Findings {
     }
 
     /// Volumes with older findings are due for their periodic check.
-    #[must_use]
     pub fn due_before_millis(&self) -> u64 {
         self.env.wall_millis().saturating_sub(self.valid_for.as_millis() as u64)
     }

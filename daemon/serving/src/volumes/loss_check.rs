@@ -86,7 +86,6 @@ impl Attached {
     }
 
     /// Whether the volume has damaged segments, and the first attempt to read its blocks in them has not ended.
-    #[must_use]
     pub fn is_checking_loss(&self) -> bool {
         let segments = self.volume.status().segments_lost;
         let state = lock(&self.loss_check.0);

@@ -150,7 +150,6 @@ pub struct VolumeManager(Arc<Inner>);
 
 impl VolumeManager {
     /// No volume is attached yet.
-    #[must_use]
     pub fn new(env: Env, buffers: BufPool, caches: CacheSizes, meta: Arc<dyn Consensus>, tuning: Tuning) -> Self {
         let cache = Arc::new(PageCache::new(caches.page_bytes));
         Self::with_memory(env, buffers, cache, Arc::default(), caches.block_bytes, meta, tuning)
@@ -255,43 +254,36 @@ impl VolumeManager {
     }
 
     /// The metadata as this process knows it.
-    #[must_use]
     pub fn view(&self) -> Arc<MetaState> {
         self.0.meta.view()
     }
 
     /// The current time.
-    #[must_use]
     pub fn now(&self) -> Moment {
         self.0.env.now()
     }
 
     /// What this process knows about the redundancy of volumes.
-    #[must_use]
     pub fn findings(&self) -> &Findings {
         &self.0.findings
     }
 
     /// The reservations of its volumes.
-    #[must_use]
     pub fn qos(&self) -> &Arc<Qos> {
         &self.0.qos
     }
 
     /// The history of pool usage, as far as this process has recorded it.
-    #[must_use]
     pub fn growths(&self) -> &Growths {
         &self.0.growths
     }
 
     /// The pools whose usage grows.
-    #[must_use]
     pub fn growth_reports(&self) -> BTreeMap<PoolId, Growth> {
         self.0.growths.reported(self.0.env.now())
     }
 
     /// The findings to report, including those of the attached volumes.
-    #[must_use]
     pub fn all_findings(&self) -> Vec<Finding> {
         let served: Vec<_> = lock(&self.0.attached).values().cloned().collect();
         let mut all = self.0.findings.retained(&self.view());
@@ -300,7 +292,6 @@ impl VolumeManager {
     }
 
     /// The open pools.
-    #[must_use]
     pub fn pools(&self) -> &Pools {
         &self.0.pools
     }
@@ -566,7 +557,6 @@ impl VolumeManager {
     }
 
     /// The volume, if it is attached and neither fenced nor closed.
-    #[must_use]
     pub fn serving(&self, id: VolumeId) -> Option<Arc<Attached>> {
         let mut attached = lock(&self.0.attached);
         if attached.get(&id).is_some_and(|attached| attached.volume.status().health.is_final()) {
@@ -614,19 +604,16 @@ impl VolumeManager {
     }
 
     /// Removes a volume without closing it, for example because it has another owner.
-    #[must_use]
     pub fn evict(&self, id: VolumeId) -> Option<Arc<Attached>> {
         lock(&self.0.attached).remove(&id)
     }
 
     /// Changes whenever a volume was attached, or claimed from repair.
-    #[must_use]
     pub fn arrivals(&self) -> watch::Receiver<u64> {
         self.0.arrivals.subscribe()
     }
 
     /// The status of every attached volume.
-    #[must_use]
     pub fn statuses(&self) -> BTreeMap<VolumeId, VolumeStatus> {
         let attached = lock(&self.0.attached);
         attached.iter().map(|(&id, attached)| (id, attached.volume.status())).collect()

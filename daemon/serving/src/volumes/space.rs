@@ -31,7 +31,6 @@ const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(10);
 
 impl VolumeManager {
     /// The requests that the caller must pass to the leader. Only the first call receives any.
-    #[must_use]
     pub fn budget_requests(&self) -> mpsc::Receiver<BudgetRequest> {
         self.0.budgets.connect()
     }

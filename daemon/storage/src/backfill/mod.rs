@@ -181,7 +181,6 @@ fn start(backfill: &Arc<Backfill>, view: &Arc<MetaState>, work: Work, free_at: M
 
 impl Backfill {
     /// For `node`, whose id is `own`.
-    #[must_use]
     pub fn new(env: Env, own: NodeId, node: Arc<Node>, meta: Arc<dyn Consensus>, peers: Arc<dyn Peers>) -> Self {
         let memory_bytes = WorkLimits::default().bytes;
         Self {
@@ -214,7 +213,6 @@ impl Backfill {
     }
 
     /// The progress of each device.
-    #[must_use]
     pub fn reports(&self) -> Vec<BackfillReport> {
         let (now, is_paused) = (self.env.now(), *self.is_paused.borrow());
         let report = |(work, progress): (&Work, &Arc<Mutex<Progress>>)| {

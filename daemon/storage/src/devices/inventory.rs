@@ -240,7 +240,6 @@ impl Disks {
     }
 
     /// The disks that the start did not wait for although they respond, as a scanned one does. Their metadata copies can be read.
-    #[must_use]
     pub fn responding(&self) -> OpenDisks {
         let disks = self.late.iter().filter_map(|late| match late {
             Late::Opening(copies, opening, _) => opening.progress().step().and(copies.first()),

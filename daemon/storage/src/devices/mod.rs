@@ -80,7 +80,6 @@ pub struct Devices {
 
 impl Devices {
     /// Takes over the result of [`Disks::open`], and starts to probe the disks. `on_change` is called when a device was opened or closed.
-    #[must_use]
     pub fn new(
         member: &Member,
         storage: Storage,
@@ -118,25 +117,21 @@ impl Devices {
     }
 
     /// What opens the disks.
-    #[must_use]
     pub fn storage(&self) -> &Storage {
         &self.storage
     }
 
     /// The disks that are served, with their devices.
-    #[must_use]
     pub fn served(&self) -> BTreeMap<PathBuf, DeviceId> {
         lock(&self.disks).served.clone()
     }
 
     /// The disks in the settings that are not served, with the reasons.
-    #[must_use]
     pub fn unopened(&self) -> BTreeMap<PathBuf, String> {
         lock(&self.disks).not_served().into_iter().map(|disk| (disk.path, disk.why)).collect()
     }
 
     /// The age of the oldest unanswered probe, or of a write that hangs. A disk that is handled as stalled does not count against its host.
-    #[must_use]
     pub fn silent_for(&self) -> Duration {
         let write = self.node.oldest_unanswered().map(|began| self.member.env.now().since(began));
         let probes = lock(&self.probes);

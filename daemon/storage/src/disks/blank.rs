@@ -84,7 +84,6 @@ pub fn refuse_repeated<'a>(path: &Path, others: impl IntoIterator<Item = &'a Pat
 }
 
 /// The refusal of two paths to one disk.
-#[must_use]
 pub fn given_twice(first: &Path, second: &Path) -> ClusterError {
     let message = match first == second {
         true => format!("the same disk is given twice: {}", first.display()),

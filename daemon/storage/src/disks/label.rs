@@ -75,7 +75,6 @@ pub(crate) fn assigned_node(view: &MetaState, label: &DiskLabel, path: &Path) ->
 }
 
 /// The refusal of an older copy. It names the volumes that accepting the copy would make suspect.
-#[must_use]
 pub fn older_copy(view: &MetaState, device: DeviceId, path: &Path) -> ClusterError {
     let volumes = view.journals_on(device).map(|volume| volume.name.to_string()).collect();
     ClusterError::OlderCopy { path: path.to_owned(), device, volumes }

@@ -52,7 +52,6 @@ pub struct Storage {
 
 impl Storage {
     /// Devices are reached through `driver`, with memory from `buffers`.
-    #[must_use]
     pub fn new(env: &Env, driver: impl DiskDriver, buffers: &BufPool) -> Self {
         Self {
             env: env.clone(),
@@ -105,13 +104,11 @@ impl Storage {
     }
 
     /// See [`Storage::with_progress_directory`].
-    #[must_use]
     pub fn progress_directory(&self) -> Option<Arc<dyn Directory>> {
         self.progress_directory.clone()
     }
 
     /// The memory budget of the process.
-    #[must_use]
     pub fn budget(&self) -> &Budget {
         &self.budget
     }
@@ -130,13 +127,11 @@ impl Storage {
     }
 
     /// The memory for disk I/O.
-    #[must_use]
     pub fn buffers(&self) -> &BufPool {
         &self.buffers
     }
 
     /// `uring` or `threads`.
-    #[must_use]
     pub fn backend(&self) -> &'static str {
         self.driver.name()
     }
@@ -237,7 +232,6 @@ impl Storage {
 
 /// The name of a disk in `/dev/disk/by-id`, if it has one: `/dev/sdb` can be another disk after a reboot. A symbolic link is
 /// the user's choice, and is returned unchanged.
-#[must_use]
 pub fn stable_name(path: PathBuf) -> PathBuf {
     stable_name_in(Path::new("/dev/disk/by-id"), path)
 }

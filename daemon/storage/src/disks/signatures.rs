@@ -85,7 +85,6 @@ pub struct Ends<'a> {
 
 impl Ends<'_> {
     /// What the disk holds.
-    #[must_use]
     pub fn content(&self) -> Content {
         let superblocks = SUPERBLOCK_OFFSETS.map(|offset| self.from(offset).map(Superblock::decode));
         if let Some(block) = superblocks.iter().flatten().flatten().next() {
@@ -107,7 +106,6 @@ impl Ends<'_> {
     }
 
     /// The format whose signature is in the last MiB.
-    #[must_use]
     pub fn signature_at_end(&self) -> Option<&'static str> {
         let before_end = |alignment: u64, distance: u64| (self.bytes / alignment * alignment).checked_sub(distance);
         // Versions 0.90 and 1.0. The first is in the byte order of the machine that wrote it.

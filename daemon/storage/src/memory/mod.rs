@@ -63,19 +63,16 @@ impl Budget {
     }
 
     /// That of a simulated host, whatever this machine has.
-    #[must_use]
     pub fn simulated(bytes: u64, workers: usize) -> Self {
         Self { workers: Some(workers), ..Self::of(bytes) }
     }
 
     /// What the host can spend on seals and background work.
-    #[must_use]
     pub fn work_limits(&self, env: &Env) -> WorkLimits {
         WorkLimits::new(self.bytes as u64, self.workers.unwrap_or_else(|| env.workers()))
     }
 
     /// The host's I/O buffers. What they keep for reuse is outside the shares, but a small budget reduces it.
-    #[must_use]
     pub fn buffers(&self, env: &Env, arena_bytes_max: usize) -> BufPool {
         BufPool::for_workers(env, arena_bytes_max.min(self.bytes / 4), SPARE_BYTES_MAX.min(self.bytes / 8))
     }
@@ -122,7 +119,6 @@ pub struct HostMemory {
 
 impl HostMemory {
     /// Divides `budget`. `cache_bytes_max` limits the index cache further.
-    #[must_use]
     pub fn new(budget: &Budget, cache_bytes_max: usize) -> Self {
         let eighth = shared_bytes(budget.bytes) / 8;
         // Every volume may exceed the limits of segments and deltas a little, for which the cache gives up half of its last eighth.
@@ -132,7 +128,6 @@ impl HostMemory {
     }
 
     /// The budget and its use.
-    #[must_use]
     pub fn status(&self) -> MemoryStatus {
         MemoryStatus {
             budget_bytes: self.budget.bytes as u64,

@@ -32,7 +32,6 @@ pub struct CopiedConsensus {
 
 impl CopiedConsensus {
     /// Wraps the replica of node `own`.
-    #[must_use]
     pub fn new(env: &Env, own: NodeId, group: &RaftGroup, copies: &Arc<Copies>, peers: &Arc<dyn Peers>) -> Self {
         Self { env: env.clone(), own, group: group.clone(), copies: Arc::clone(copies), peers: Arc::clone(peers) }
     }

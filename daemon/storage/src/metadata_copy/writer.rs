@@ -53,7 +53,6 @@ pub struct Copies {
 
 impl Copies {
     /// Copies of `group` on the devices of `node`. Nothing is written before [`Copies::run`].
-    #[must_use]
     pub fn new(env: &Env, group: &RaftGroup, node: &Arc<Node>) -> Arc<Self> {
         let (progress, progressed) = Default::default();
         Arc::new(Self { env: env.clone(), group: group.clone(), node: Arc::clone(node), progress, progressed })

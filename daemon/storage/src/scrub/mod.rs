@@ -86,7 +86,6 @@ pub struct Scrubber {
 
 impl Scrubber {
     /// For `node`. `pools` reconstruct damaged shards, and `emit` receives events. It resumes from the progress saved in `dir`.
-    #[must_use]
     pub fn new(
         env: &Env,
         node: &Arc<Node>,
@@ -145,7 +144,6 @@ impl Scrubber {
     }
 
     /// The progress, and the damage found.
-    #[must_use]
     pub fn report(&self) -> ScrubReport {
         self.state().0
     }

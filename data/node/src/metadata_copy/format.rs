@@ -38,7 +38,6 @@ pub struct Header {
 
 impl Header {
     /// Encodes the block. The header has at most [`EXTENTS_MAX`] extents.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let payload = postcard::to_vec(self).unwrap_or_default();
         let length = (payload.len() as u32).to_le_bytes();
@@ -74,13 +73,11 @@ impl Header {
 }
 
 /// Size on disk of a frame with `payload` bytes.
-#[must_use]
 pub fn frame_bytes(payload: usize) -> u64 {
     ((FRAME_HEADER_BYTES + payload) as u64).next_multiple_of(BLOCK_BYTES)
 }
 
 /// Encodes a frame, padded to whole blocks.
-#[must_use]
 pub fn encode_frame(salt: u64, position: Position, payload: &[u8]) -> Vec<u8> {
     let mut frame = [&FRAME_MAGIC[..], &[0; 4]].concat();
     for number in [salt, payload.len() as u64].into_iter().chain(position) {
@@ -99,7 +96,6 @@ pub(super) fn payload_bytes(bytes: &[u8], salt: u64) -> Option<u32> {
 }
 
 /// Decodes the frame at the start of `bytes`; `None` unless it is complete and has this salt.
-#[must_use]
 pub fn decode_frame(bytes: &[u8], salt: u64) -> Option<(Position, &[u8])> {
     let number = |at| u64_at(bytes, at);
     let end = (payload_bytes(bytes, salt)? as usize).checked_add(FRAME_HEADER_BYTES)?;

@@ -186,7 +186,6 @@ impl CopyWriter {
     }
 
     /// The position of the newest copy on stable storage; `None` if there is none.
-    #[must_use]
     pub fn position(&self) -> Option<Position> {
         self.newest.map(|(_, position)| position)
     }

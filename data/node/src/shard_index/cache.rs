@@ -39,13 +39,11 @@ impl Default for LocationMemory {
 
 impl LocationMemory {
     /// With a limit in bytes.
-    #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, bytes: AtomicUsize::new(0), devices: AtomicUsize::new(0) }
     }
 
     /// Bytes in use.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes.load(Relaxed)
     }

@@ -21,7 +21,6 @@ use xsan_types::{SegmentName, ShardId, VolumeId};
 
 /// Why the index failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum IndexError {
     /// The system refused; the index itself may be fine.
     #[error("the shard index cannot be opened now: {0}")]
@@ -222,7 +221,6 @@ impl ShardIndex for MemoryIndex {
 }
 
 /// Key bytes whose order is the order of [`ShardId`].
-#[must_use]
 pub fn key_of(shard: ShardId) -> [u8; 33] {
     let mut key = [0; 33];
     key[0..8].copy_from_slice(&shard.segment.volume.0.to_be_bytes());
@@ -235,7 +233,6 @@ pub fn key_of(shard: ShardId) -> [u8; 33] {
 }
 
 /// The inverse of [`key_of`].
-#[must_use]
 pub fn shard_of(key: &[u8]) -> Option<ShardId> {
     use xsan_types::{Generation, PgId, PoolId};
     let key: &[u8; 33] = key.try_into().ok()?;

@@ -28,7 +28,6 @@ pub struct OpenProgress(Arc<Mutex<Option<OpenStep>>>);
 
 impl OpenProgress {
     /// The latest step that has taken more than a second.
-    #[must_use]
     pub fn step(&self) -> Option<OpenStep> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

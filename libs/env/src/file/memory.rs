@@ -40,7 +40,6 @@ struct Content {
 
 impl MemoryDirectory {
     /// An empty directory.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -50,7 +49,6 @@ impl MemoryDirectory {
     }
 
     /// Operations that changed something (replace, append, sync, truncate, remove, creation) since the start.
-    #[must_use]
     pub fn operations(&self) -> u64 {
         self.state().operations
     }

@@ -47,7 +47,6 @@ impl OsDirectory {
     }
 
     /// Where the files lie.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.inner.path
     }

@@ -134,7 +134,6 @@ impl Listener {
     }
 
     /// A listener in memory and the way to connect to it; each direction of a connection holds `bytes`.
-    #[must_use]
     pub fn memory(bytes: usize) -> (Self, Dialer) {
         let (sender, receiver) = mpsc::channel(64);
         (Self::Memory(Mutex::new(receiver)), Dialer { sender, bytes })
@@ -158,7 +157,6 @@ impl Listener {
     }
 
     /// Whether keeping this listener leaves the reserve of descriptors intact.
-    #[must_use]
     pub fn may_be_kept(&self, purpose: Purpose) -> bool {
         match self {
             Self::Tcp(listener) => purpose.may_keep(listener.as_raw_fd()),
@@ -168,7 +166,6 @@ impl Listener {
     }
 
     /// The TCP address, with the port the system chose.
-    #[must_use]
     pub fn tcp_address(&self) -> Option<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr().ok(),
@@ -177,7 +174,6 @@ impl Listener {
     }
 
     /// Where it listens, for logs: `tcp:0.0.0.0:10809`, `unix:/run/xsan/nbd.sock`, `memory`.
-    #[must_use]
     pub fn describe(&self) -> String {
         match self {
             Self::Tcp(_) => self.tcp_address().map_or_else(|| "tcp:?".into(), |address| format!("tcp:{address}")),

@@ -156,7 +156,6 @@ impl Pipe {
 
     /// Whether the other end has closed after [`Stream::discard_on_close`](super::Stream::discard_on_close). A simulated
     /// network then stops retransmitting its bytes.
-    #[must_use]
     pub fn is_discarded(&self) -> bool {
         let direction = lock(&self.incoming);
         direction.ended && direction.discards_on_close

@@ -39,7 +39,6 @@ impl Watch {
 
     /// Whether the other end is known to be gone, also while bytes of it are still to be read. A unix socket knows at
     /// once; over TCP it shows after some seconds, if [`Watch::probe`] was called.
-    #[must_use]
     pub fn is_gone(&self) -> bool {
         self.has_hung_up() || self.is_tcp && self.unanswered() >= UNANSWERED_MAX
     }
@@ -54,13 +53,11 @@ impl Watch {
     }
 
     /// Whether the connection has ended in both directions, or has failed.
-    #[must_use]
     pub fn has_hung_up(&self) -> bool {
         self.events().intersects(PollFlags::HUP | PollFlags::ERR)
     }
 
     /// Whether the peer has closed the connection; false after a timeout or a reset of TCP. Consumes the socket's pending error.
-    #[must_use]
     pub fn is_closed_by_peer(&self) -> bool {
         match self.has_hung_up() {
             // A reset that follows a close.

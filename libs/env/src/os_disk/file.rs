@@ -35,13 +35,11 @@ pub struct DiskOptions {
 
 impl DiskOptions {
     /// Opens what exists.
-    #[must_use]
     pub fn existing(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into(), create_bytes: None }
     }
 
     /// Makes a file of `bytes` if there is none.
-    #[must_use]
     pub fn create(path: impl Into<PathBuf>, bytes: u64) -> Self {
         Self { path: path.into(), create_bytes: Some(bytes) }
     }

@@ -19,7 +19,6 @@ pub struct Background {
 
 impl Background {
     /// `name` is that of its threads.
-    #[must_use]
     pub const fn new(name: &'static str) -> Self {
         Self { name, runtime: OnceLock::new() }
     }

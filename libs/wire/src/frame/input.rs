@@ -36,7 +36,6 @@ pub struct Input {
 impl Input {
     /// An input in front of a stream that has not begun. `exact`: read no further than the frame at hand, for streams
     /// where a read is no system call.
-    #[must_use]
     pub fn new(pool: BufPool, bounds: Bounds, exact: bool) -> Self {
         let buffer = vec![0; if exact { 4096 } else { AHEAD_BYTES }];
         Self { pool, bounds, check: PayloadCheck::Crc, exact, buffer, start: 0, end: 0, given: 0, taking: None }
@@ -53,7 +52,6 @@ impl Input {
     }
 
     /// Whether it stands between two frames: a stream that ends here ends in order.
-    #[must_use]
     pub fn is_between_frames(&self) -> bool {
         self.taking.is_none() && self.start + self.given == self.end
     }

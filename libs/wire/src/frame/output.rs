@@ -40,19 +40,16 @@ impl Part {
 
 impl Output {
     /// An empty output. The default one gives payloads a CRC.
-    #[must_use]
     pub fn new(check: PayloadCheck) -> Self {
         Self { check, ..Self::default() }
     }
 
     /// Whether everything is sent.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
     /// Bytes not yet sent.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes
     }

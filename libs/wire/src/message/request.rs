@@ -198,7 +198,6 @@ macro_rules! put {
 
 impl NodeRequest {
     /// The call's number.
-    #[must_use]
     pub fn operation(&self) -> u16 {
         match self {
             Self::Devices => operation::DEVICES,
@@ -287,7 +286,6 @@ impl NodeRequest {
     }
 
     /// Bulk bytes that the answer will have.
-    #[must_use]
     pub fn answer_bytes(&self) -> u32 {
         match self {
             Self::ReadReplica { length, .. } | Self::ReadShard { length, .. } | Self::ReadShardWith { length, .. } => {

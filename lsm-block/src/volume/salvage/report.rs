@@ -55,7 +55,6 @@ pub struct SalvageReport {
 
 impl SalvageReport {
     /// Whether the new volume is known to equal the source.
-    #[must_use]
     pub fn is_exact(&self) -> bool {
         [&self.lost, &self.unconfirmed, &self.empty].iter().all(|doubtful| doubtful.bytes == 0)
     }

@@ -49,7 +49,6 @@ impl Default for SegmentMemory {
 
 impl SegmentMemory {
     /// With a limit for segments, in bytes. Deltas are limited only per volume.
-    #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         let (segments, deltas) = (Account::new(bytes_max), Account::new(usize::MAX));
         Self { segments, deltas, delta_count: AtomicUsize::new(0), lender: None }
@@ -68,13 +67,11 @@ impl SegmentMemory {
     }
 
     /// Bytes that segments and readahead hold now.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.segments.bytes()
     }
 
     /// Bytes that index deltas hold now.
-    #[must_use]
     pub fn delta_bytes(&self) -> usize {
         self.deltas.bytes()
     }

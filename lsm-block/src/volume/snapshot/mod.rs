@@ -57,7 +57,6 @@ impl Snapshot {
     }
 
     /// Bytes.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.size
     }

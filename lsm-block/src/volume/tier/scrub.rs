@@ -33,13 +33,11 @@ impl ColdSegments {
     }
 
     /// The segments in the order of their numbers. A clone also lists those of its parents.
-    #[must_use]
     pub fn all(&self) -> &[SealedSegment] {
         &self.segments
     }
 
     /// Whether a segment is one of them.
-    #[must_use]
     pub fn contains(&self, number: u64) -> bool {
         self.segments.binary_search_by_key(&number, |sealed| sealed.name.number).is_ok()
     }

@@ -81,7 +81,6 @@ impl RaftGroup {
     }
 
     /// Whether the replica knows of every committed entry that it has ever stored, provided that its wall clock is right.
-    #[must_use]
     pub fn is_continuous(&self, env: &Env) -> bool {
         let last = self.shared.clocks.borrow().most_millis;
         self.shared.was_continuous() && !ClockReading::take(env).has_stepped_since(last)

@@ -71,19 +71,16 @@ const SOURCE: [&str; 3] = ["", "file", "volume"];
 
 impl Config {
     /// Takes the first section of a file.
-    #[must_use]
     pub fn parse(text: &str) -> Self {
         Self(text.lines().take_while(|line| !line.starts_with('[')).flat_map(|line| [line, "\n"]).collect())
     }
 
     /// As it is stored in a backup.
-    #[must_use]
     pub fn text(&self) -> &str {
         &self.0
     }
 
     /// The text without cloud-init's password. A hash stays: the guest's disk has it too, and a change initializes the guest again.
-    #[must_use]
     pub fn without_password(&self) -> String {
         let is_password =
             |line| setting(line).is_some_and(|(key, value)| key == "cipassword" && !value.starts_with('$'));
@@ -93,7 +90,6 @@ impl Config {
     }
 
     /// The value of a setting.
-    #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {
         self.0.lines().filter_map(setting).find(|(other, _)| *other == key).map(|(_, value)| value)
     }
@@ -194,7 +190,6 @@ fn new_mac(old: &str, random: u128) -> Option<String> {
 }
 
 /// A UUID of version 4.
-#[must_use]
 pub fn uuid(random: u128) -> String {
     let hex = format!("{:032x}", random & !(0xf << 76 | 0x3 << 62) | 0x4 << 76 | 0x2 << 62);
     [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
@@ -208,7 +203,6 @@ impl Drive<'_> {
     }
 
     /// Its volume, if it is on one of these storages.
-    #[must_use]
     pub fn volume(&self, storages: &[StorageEntry]) -> Option<String> {
         let (storage, disk) = self.disk()?;
         disk.volume(&storages.iter().find(|it| it.id == storage)?.prefix).ok()

@@ -73,7 +73,6 @@ fn firewall_file(number: u32) -> String {
 
 impl Host {
     /// `None` unless Proxmox VE is installed under `root`.
-    #[must_use]
     pub fn detect(env: &Env, root: &Path) -> Option<Self> {
         let files = GuestFiles { dir: root.join("etc/pve") };
         files.is_installed().then(|| Self { env: env.clone(), files, sockets: root.join("run/qemu-server") })
@@ -194,7 +193,6 @@ impl Host {
 }
 
 /// The command with which an administrator thaws a guest.
-#[must_use]
 pub fn thaw_command(guest: impl std::fmt::Display) -> String {
     format!("qm guest cmd {} fsfreeze-thaw", xsan_env::quote::shell(guest.to_string()))
 }

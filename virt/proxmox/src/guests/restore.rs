@@ -68,7 +68,6 @@ impl NewGuest {
     }
 
     /// The volume of a drive.
-    #[must_use]
     pub fn volume(&self, drive: &str) -> Option<String> {
         self.disks.get(drive).and_then(|(storage, disk)| disk.volume(&storage.prefix).ok())
     }
@@ -89,7 +88,6 @@ impl NewGuest {
     }
 
     /// The configuration that names its restored volumes.
-    #[must_use]
     pub fn configuration(&self, is_copy: bool) -> String {
         let sources = self.disks.iter().map(|(key, (storage, disk))| (key.clone(), format!("{}:{disk}", storage.id)));
         self.config.restored(self.number, (&sources.collect(), self.storage.as_deref()), is_copy, || {
