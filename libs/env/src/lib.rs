@@ -51,6 +51,8 @@ pub use memory::MemoryDisk;
 pub use metrics::{Counter, Gauge, Histogram, Registry};
 pub use net::{Listener, Stream};
 pub use os::OsRuntime;
+/// Locks without poisoning, for data that stays valid if a holder panics. Other data uses the locks of `std`.
+pub use parking_lot::{Mutex, MutexGuard, RwLock};
 pub use runtime::{Env, Moment, Runtime, TaskHandle};
 pub use seeded::with_tokio_seed;
 /// Lets other tasks run, those too that wait for a socket; for loops that burn CPU between awaits. Works on every executor.
