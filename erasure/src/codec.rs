@@ -2,7 +2,7 @@
 
 use crate::gf256::{Program, SHARDS_MAX, Usable};
 use crate::matrix::Matrix;
-use crate::{Error, Kernel, ShardRole, Stripe};
+use crate::{Error, Kernel, ShardRole};
 use std::sync::{Arc, Mutex, PoisonError};
 use xsan_types::{Scheme, ShardIndex};
 
@@ -84,45 +84,6 @@ impl Codec {
             parity.iter_mut().for_each(|copy| copy.copy_from_slice(only));
         } else {
             self.encoder.run(length, data.iter().copied(), parity.iter_mut().map(|shard| &mut **shard));
-        }
-        Ok(())
-    }
-
-    /// Computes the parity shards of a whole segment straight from its buffer, row by row. `segment` has the stripe's
-    /// length, or its padded length with zeros behind the end (then not one byte is copied; otherwise the last row is,
-    /// to pad it).
-    ///
-    /// # Errors
-    /// [`Error::ShardCount`] if the stripe or `parity` is not of this codec's scheme; [`Error::UnequalLengths`] if the
-    /// segment or a parity shard does not have the stripe's length. Nothing was written.
-    pub fn encode_segment(&self, stripe: &Stripe, segment: &[u8], parity: &mut [&mut [u8]]) -> Result<(), Error> {
-        let k = self.scheme.k();
-        expect_count(ShardRole::Data, k, stripe.k())?;
-        expect_count(ShardRole::Parity, self.scheme.tolerates(), stripe.m())?;
-        expect_count(ShardRole::Parity, self.scheme.tolerates(), parity.len())?;
-        let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        if segment.len() != size(stripe.padded_bytes()) {
-            expect_lengths(ShardRole::Data, size(stripe.length()), [segment.len()].into_iter())?;
-        }
-        let shard_bytes = size(stripe.shard_bytes());
-        expect_lengths(ShardRole::Parity, shard_bytes, parity.iter().map(|shard| shard.len()))?;
-        for row in stripe.rows() {
-            let (start, unit) = (size(row.segment_offset), size(row.unit));
-            let padded: Vec<u8>;
-            let bytes = match segment.get(start..start + k * unit) {
-                Some(bytes) => bytes,
-                None => {
-                    let mut tail = segment[start..].to_vec();
-                    tail.resize(k * unit, 0);
-                    padded = tail;
-                    &padded
-                }
-            };
-            let mut units: [&[u8]; SHARDS_MAX] = [&[]; SHARDS_MAX];
-            units.iter_mut().zip(bytes.chunks_exact(unit)).for_each(|(slot, bytes)| *slot = bytes);
-            let at = size(row.shard_offset);
-            let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(|shard| &mut shard[at..at + unit]).collect();
-            self.encode(&units[..k], &mut outputs)?;
         }
         Ok(())
     }

@@ -84,12 +84,6 @@ pub enum Error {
     /// The environment variable or the text names no kernel.
     #[error("no such erasure kernel; {} takes gfni512, gfni256, avx2, ssse3, neon or scalar", crate::KERNEL_VARIABLE)]
     KernelUnknown,
-    /// A stripe unit must be a positive multiple of [`SHARD_ALIGN`](crate::SHARD_ALIGN).
-    #[error("a stripe unit of {unit} bytes is not a positive multiple of {}", crate::SHARD_ALIGN)]
-    UnitInvalid {
-        /// The unit, in bytes.
-        unit: u32,
-    },
     /// No segment is longer than [`LENGTH_MAX`](crate::LENGTH_MAX).
     #[error("a segment of {length} bytes is longer than {} bytes", crate::LENGTH_MAX)]
     LengthTooLarge {

@@ -13,10 +13,9 @@
 //! copy of a `replica(n)` is the segment itself, padded to 4 KiB: one row of one unit.
 
 use crate::Error;
-use std::ops::Range;
 use xsan_types::{Scheme, ShardIndex};
 
-/// Default unit: consecutive bytes of a segment in one shard. 64 KiB keeps a small read on one device and lets a 256
+/// The unit: consecutive bytes of a segment in one shard. 64 KiB keeps a small read on one device and lets a 256
 /// KiB sequential read of 4+2 use four.
 pub const UNIT_BYTES: u32 = 64 << 10;
 
@@ -26,11 +25,10 @@ pub const SHARD_ALIGN: u64 = 4096;
 /// Longest segment, far above every sensible one; keeps all sums of offsets inside 64 bits.
 pub const LENGTH_MAX: u64 = 1 << 48;
 
-/// The geometry of one sealed segment. A pure function of scheme, unit and length, so only these are stored.
+/// The geometry of one sealed segment. A pure function of scheme and length, so only these are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stripe {
     scheme: Scheme,
-    unit: u32,
     length: u64,
 }
 
@@ -47,13 +45,6 @@ pub struct Row {
     pub unit: u64,
 }
 
-impl Row {
-    /// The row's bytes in every shard.
-    pub fn shard_range(&self) -> Range<u64> {
-        self.shard_offset..self.shard_offset + self.unit
-    }
-}
-
 /// Consecutive bytes of a segment that are consecutive bytes of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
@@ -66,26 +57,12 @@ pub struct Piece {
 }
 
 impl Stripe {
-    /// The geometry of a segment of `length` bytes with the default unit, [`UNIT_BYTES`].
+    /// The geometry of a segment of `length` bytes.
     ///
     /// # Errors
     /// [`Error::LengthTooLarge`].
     pub fn new(scheme: Scheme, length: u64) -> Result<Self, Error> {
-        Self::with_unit(scheme, UNIT_BYTES, length)
-    }
-
-    /// The geometry with a unit of `unit` bytes (`replica(n)` does not use it).
-    ///
-    /// # Errors
-    /// [`Error::UnitInvalid`], [`Error::LengthTooLarge`]: no such stripe was ever written.
-    pub fn with_unit(scheme: Scheme, unit: u32, length: u64) -> Result<Self, Error> {
-        if unit == 0 || !u64::from(unit).is_multiple_of(SHARD_ALIGN) {
-            return Err(Error::UnitInvalid { unit });
-        }
-        if length > LENGTH_MAX {
-            return Err(Error::LengthTooLarge { length });
-        }
-        Ok(Self { scheme, unit, length })
+        if length > LENGTH_MAX { Err(Error::LengthTooLarge { length }) } else { Ok(Self { scheme, length }) }
     }
 
     /// The scheme.
@@ -98,29 +75,9 @@ impl Stripe {
         self.scheme.k()
     }
 
-    /// Parity shards, or further copies.
-    pub fn m(&self) -> usize {
-        self.scheme.tolerates()
-    }
-
-    /// The unit of full rows, in bytes, as given.
-    pub fn unit(&self) -> u32 {
-        self.unit
-    }
-
-    /// Bytes of the segment, as given.
-    pub fn length(&self) -> u64 {
-        self.length
-    }
-
     /// Bytes of every shard: the rows' units. 0 for an empty segment.
     pub fn shard_bytes(&self) -> u64 {
         self.full_rows() * self.full_unit() + self.last_unit()
-    }
-
-    /// Bytes of all data shards together; from [`Stripe::length`] to here they are zeros.
-    pub fn padded_bytes(&self) -> u64 {
-        self.shard_bytes() * self.k() as u64
     }
 
     /// Number of rows.
@@ -145,11 +102,6 @@ impl Stripe {
         (0..self.row_count()).map_while(move |number| stripe.row(number))
     }
 
-    /// The row a byte of a shard lies in; nothing outside the shard.
-    pub fn row_of(&self, shard_offset: u64) -> Option<Row> {
-        if shard_offset < self.shard_bytes() { self.row(shard_offset / self.full_unit()) } else { None }
-    }
-
     /// Where `bytes` bytes of the segment from `offset` are, in order; each piece lies within one unit.
     ///
     /// # Errors
@@ -161,23 +113,9 @@ impl Stripe {
         }
     }
 
-    /// The byte of the segment at `shard_offset` of shard `index`: the inverse of [`Stripe::map`]. Nothing for padding,
-    /// for parity, and outside the shard. Every copy of a `replica(n)` has all bytes.
-    pub fn segment_offset(&self, index: ShardIndex, shard_offset: u64) -> Option<u64> {
-        let row = self.row_of(shard_offset)?;
-        let index = usize::from(index.0);
-        let unit = match self.scheme.is_replica() {
-            true if index < self.scheme.width() => 0,
-            false if index < self.k() => index as u64,
-            _ => return None,
-        };
-        let offset = row.segment_offset + unit * row.unit + (shard_offset - row.shard_offset);
-        (offset < self.length).then_some(offset)
-    }
-
     /// Unit of full rows. A replica is not cut: its unit is longer than every segment.
     fn full_unit(&self) -> u64 {
-        if self.scheme.is_replica() { 2 * LENGTH_MAX } else { self.unit.into() }
+        if self.scheme.is_replica() { 2 * LENGTH_MAX } else { UNIT_BYTES.into() }
     }
 
     /// Segment bytes of a full row.

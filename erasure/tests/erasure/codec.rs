@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::sample::{Index, subsequence};
 use reed_solomon_erasure::galois_8::ReedSolomon;
-use xsan_erasure::{Codec, Error, Kernel, ShardRole, Stripe};
+use xsan_erasure::{Codec, Error, Kernel, ShardRole};
 use xsan_types::{ErrorKind, Random, Scheme, ShardIndex};
 
 fn rs(k: usize, m: usize) -> Scheme {
@@ -193,53 +193,6 @@ fn replicas_are_copies() {
             assert_eq!(reconstructed(&codec, &shards, &[last], &[0]), shards[..1]);
         }
     }
-}
-
-#[test]
-fn a_whole_segment_is_encoded_row_by_row_padded_or_not() {
-    for scheme in [rs(4, 2), rs(3, 2), rs(1, 1), Scheme::replica(3).unwrap()] {
-        let codec = Codec::new(scheme);
-        let row = scheme.k() * 8192;
-        for length in [0, 1, 4096, row - 1, row, row + 1, 2 * row + 5000, 3 * row - 4096] {
-            let stripe = Stripe::with_unit(scheme, 8192, length as u64).unwrap();
-            let segment = noise(length as u64, length);
-            let mut padded = segment.clone();
-            padded.resize(usize::try_from(stripe.padded_bytes()).unwrap(), 0);
-            // The data shards by the definition of the geometry, byte by byte.
-            let shard_bytes = usize::try_from(stripe.shard_bytes()).unwrap();
-            let mut data = vec![vec![0; shard_bytes]; scheme.k()];
-            for piece in stripe.map(0, length as u64).unwrap() {
-                for at in piece.shard_offset..piece.shard_offset + piece.bytes {
-                    let source = stripe.segment_offset(piece.shard, at).unwrap();
-                    data[usize::from(piece.shard.0)][at as usize] = segment[source as usize];
-                }
-            }
-            let expected = &encoded(&codec, &data)[scheme.k()..];
-            for buffer in [&segment, &padded] {
-                let mut parity = vec![vec![0xC3; shard_bytes]; scheme.tolerates()];
-                let mut views: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
-                codec.encode_segment(&stripe, buffer, &mut views).unwrap();
-                assert!(parity == expected, "{scheme} {length}");
-            }
-        }
-    }
-}
-
-#[test]
-fn a_segment_of_the_wrong_size_is_refused() {
-    let codec = Codec::new(rs(2, 1));
-    let stripe = Stripe::new(rs(2, 1), 10_000).unwrap();
-    let mut parity = vec![0; 8192];
-    let role = ShardRole::Data;
-    for found in [0, 9_999, 10_001, 16_383, 16_385] {
-        let refused = codec.encode_segment(&stripe, &vec![0; found], &mut [&mut parity]);
-        assert_eq!(refused, Err(Error::UnequalLengths { role, position: 0, expected: 10_000, found }));
-    }
-    let refused = codec.encode_segment(&stripe, &[0; 10_000], &mut [&mut parity[1..]]);
-    assert!(matches!(refused, Err(Error::UnequalLengths { role: ShardRole::Parity, expected: 8192, .. })));
-    let other = Stripe::new(rs(3, 1), 10_000).unwrap();
-    let refused = codec.encode_segment(&other, &[0; 10_000], &mut [&mut parity]);
-    assert_eq!(refused, Err(Error::ShardCount { role, expected: 2, found: 3 }));
 }
 
 #[test]
