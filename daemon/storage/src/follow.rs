@@ -2,19 +2,18 @@
 //! of stalls. The daemon and the simulator share this code.
 
 use crate::backfill::{self, Backfill};
-use crate::lock;
 use crate::map::{set_map, wait_for_newest};
 use raft_meta::{Consensus, MetaState};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::PoolAccess;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::BackfillReport;
-use xsan_env::Env;
 use xsan_env::file::Directory;
 use xsan_env::runtime::TaskHandle;
+use xsan_env::{Env, Mutex};
 use xsan_node::Node;
 use xsan_pool::WorkLimits;
 use xsan_types::{Generation, NodeId, RegisterView, VolumeId};
@@ -50,8 +49,9 @@ impl Follower {
         limits: WorkLimits,
         directory: Option<Arc<dyn Directory>>,
     ) -> Self {
-        let backfill = Backfill::new(env.clone(), own, Arc::clone(node), Arc::clone(meta), Arc::clone(peers));
-        let backfill = Arc::new(backfill.with_limits(limits).with_directory(directory));
+        debug_assert_eq!(own, node.id());
+        let (own_node, peers) = (Arc::clone(node), Arc::clone(peers));
+        let backfill = Arc::new(Backfill::new(env.clone(), own_node, Arc::clone(meta), peers, limits.bytes, directory));
         let tasks = vec![
             env.spawn("map", follow_map(env.clone(), Arc::clone(node), Arc::clone(meta))),
             // Apart from the map: its disks may hang while pools go on.
@@ -71,7 +71,7 @@ impl Follower {
 
     /// Adds a task that [`Follower::end`] aborts.
     pub fn with(&self, task: TaskHandle) {
-        lock(&self.tasks).push(task);
+        self.tasks.lock().push(task);
     }
 
     /// The backfill progress of its devices.
@@ -81,7 +81,7 @@ impl Follower {
 
     /// Aborts its tasks.
     pub fn end(&self) {
-        lock(&self.tasks).iter().for_each(TaskHandle::abort);
+        self.tasks.lock().iter().for_each(TaskHandle::abort);
     }
 }
 

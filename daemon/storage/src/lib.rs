@@ -40,5 +40,3 @@ mod testing;
 
 pub use devices::Devices;
 pub use disks::Storage;
-
-use xsan_env::lock;

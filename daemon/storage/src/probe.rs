@@ -1,14 +1,13 @@
 //! Reads a disk's superblock periodically, so that a disk that hangs, is slow or has disappeared is noticed before it is needed.
 
 use crate::disk_errors::ErrorLog;
-use crate::lock;
 use crate::stalls::Progress;
 use raft_meta::detector::Options;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::report::{DiskErrors, SlowDisk, Slowness};
 use xsan_cluster::ticks::until_next;
-use xsan_env::{BufPool, Disk, Env, Moment};
+use xsan_env::{BufPool, Disk, Env, Moment, Mutex};
 use xsan_node::format::{SUPERBLOCK_OFFSETS, Superblock};
 use xsan_node::{DiskRequests, Node, NodeCounters};
 use xsan_types::DeviceId;
@@ -135,19 +134,19 @@ impl DiskProbe {
     }
 
     pub(crate) fn errors(&self) -> DiskErrors {
-        lock(&self.errors).last_day()
+        self.errors.lock().last_day()
     }
 
     /// Age of the request that is out; zero if none is.
     pub fn silent_for(&self) -> Duration {
-        let asked = *lock(&self.asked);
+        let asked = *self.asked.lock();
         asked.map_or(Duration::ZERO, |asked| self.env.now().since(asked))
     }
 
     /// The same, but only while the disk completes nothing else either: a busy disk is not silent.
     pub(crate) fn unresponsive_for(&self, node: &Node, device: DeviceId) -> Duration {
         let (age, now, completed) = (self.silent_for(), self.env.now(), node.completed_requests(device));
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         if progress.0 != completed {
             *progress = (completed, now);
         }
@@ -165,10 +164,10 @@ impl DiskProbe {
     pub fn slowness(&self, node: &Node, device: DeviceId) -> Option<SlowDisk> {
         let options = Options::default();
         let is_recent = |at: Moment| self.env.now().since(at) < options.back_off_max + options.down_after;
-        let past = *lock(&self.delayed);
+        let past = *self.delayed.lock();
         let delays = [
             (Slowness::Waiting, self.excessive_delay(node, device, self.unresponsive_for(node, device))),
-            (Slowness::LowThroughput, lock(&self.throughput).slow_latency()),
+            (Slowness::LowThroughput, self.throughput.lock().slow_latency()),
             (Slowness::Waited, past.filter(|(_, at)| is_recent(*at)).map(|(delay, _)| delay)),
         ];
         let (slowness, delay) = delays.into_iter().find_map(|(slowness, delay)| Some((slowness, delay?)))?;
@@ -177,7 +176,7 @@ impl DiskProbe {
     }
 
     fn note(&self, asked: Option<Moment>) {
-        *lock(&self.asked) = asked;
+        *self.asked.lock() = asked;
     }
 
     /// One damaged copy is left to the scrub.
@@ -233,7 +232,7 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
             _ => {}
         }
         if let Some(delay) = probe.excessive_delay(&node, device, probe.silent_for()) {
-            *lock(&probe.delayed) = Some((delay, probe.env.now()));
+            *probe.delayed.lock() = Some((delay, probe.env.now()));
         }
         probe.note(None);
         if probe.env.now().since(mirrored) >= MIRROR_EVERY && !node.is_unreadable(device) {
@@ -241,8 +240,8 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
             drop(node.restore_mirror(device));
         }
         let counters = node.counters_of(device);
-        lock(&probe.throughput).observe(probe.env.now(), counters);
-        lock(&probe.errors).observe(probe.env.now(), counters);
+        probe.throughput.lock().observe(probe.env.now(), counters);
+        probe.errors.lock().observe(probe.env.now(), counters);
         probe.env.sleep(until_next(&probe.env, PROBE_EVERY)).await;
     }
 }

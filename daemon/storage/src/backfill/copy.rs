@@ -7,15 +7,15 @@ use super::pass::{Pass, RETRY_MAX, may_be_needed};
 use super::progress::Outcome;
 use super::queue::LaneId;
 use super::transfer::Transfer;
-use crate::lock;
 use crate::map::set_map;
 use futures::future::{join, join_all};
 use raft_meta::{Command, MetaState};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use xsan_env::Mutex;
 use xsan_types::{SegmentName, ShardId, VolumeId};
 use xsan_wire::node::{NodeApi, NodeError, ShardInfo};
 
@@ -53,8 +53,8 @@ pub(super) async fn run(pass: Pass) {
 /// The devices of a host report together, because every change of the metadata flushes all disks of the cluster.
 async fn wait_for_other_devices(pass: &Pass) {
     let is_copying = || {
-        let copies = lock(&pass.backfill.copies);
-        copies.iter().any(|(work, progress)| work.pool == pass.work.pool && !lock(progress).is_copied)
+        let copies = pass.backfill.copies.lock();
+        copies.iter().any(|(work, progress)| work.pool == pass.work.pool && !progress.lock().is_copied)
     };
     while is_copying() {
         pass.backfill.env.sleep(REPORT_POLL_EVERY).await;
@@ -67,11 +67,11 @@ pub(super) async fn copy_all(pass: &Pass) {
     let open = pass.retry(None, || open_shards(pass)).await;
     let (windows, has_open) = (&Mutex::<BTreeMap<LaneId, Window>>::default(), &AtomicBool::new(!open.is_empty()));
     let start = |lane, info: ShardInfo| {
-        lock(windows).entry(lane).or_default().start(info.shard);
+        windows.lock().entry(lane).or_default().start(info.shard);
         async move {
             let outcome = pass.retry(Some(info.shard), || try_copy(pass, lane, info)).await;
-            lock(&pass.progress).record(pass.backfill.env.now(), lane, info.bytes, outcome);
-            let finished = lock(windows).entry(lane).or_default().finish(info.shard);
+            pass.progress.lock().record(pass.backfill.env.now(), lane, info.bytes, outcome);
+            let finished = windows.lock().entry(lane).or_default().finish(info.shard);
             if let Some((route, shard)) = lane.and_then(|target| pass.drain_route(target)).zip(finished)
                 && !has_open.load(Relaxed)
             {
@@ -81,7 +81,7 @@ pub(super) async fn copy_all(pass: &Pass) {
     };
     let sealed = async {
         pass.for_each_shard(start).await;
-        lock(&pass.progress).is_copied = true;
+        pass.progress.lock().is_copied = true;
     };
     // The listing may pass these before they are sealed. No cursor may, until they are copied.
     let unsealed = async {
@@ -147,7 +147,7 @@ async fn wait_for_seals(pass: &Pass) {
             }
         }
         if volumes.is_empty() {
-            lock(&pass.progress).unsealed = None;
+            pass.progress.lock().unsealed = None;
             return;
         }
         let name = |id: &VolumeId| view.volume(*id).map_or_else(|| id.to_string(), |volume| volume.name.to_string());
@@ -155,7 +155,7 @@ async fn wait_for_seals(pass: &Pass) {
             "it holds unsealed data of {}; the serving host must seal that first, which needs enough hosts online",
             volumes.iter().map(name).collect::<Vec<_>>().join(", ")
         );
-        lock(&pass.progress).unsealed = Some((volumes, reason));
+        pass.progress.lock().unsealed = Some((volumes, reason));
         pass.backfill.env.sleep(pause).await;
         pause = RETRY_MAX.min(pause * 2);
     }

@@ -3,14 +3,12 @@
 //! A drained device may be removed before it frees anything, so its targets must have stored or read every copy during this move.
 //! The cursors only keep them from reading those copies again after a restart.
 
-use crate::lock;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
-use xsan_env::Env;
 use xsan_env::file::Directory;
+use xsan_env::{Env, Mutex};
 use xsan_types::{DeviceId, Epoch, PoolId, ShardId};
 
 const FILE: &str = "drains.json";
@@ -62,18 +60,18 @@ pub(super) struct Cursors {
 
 impl Cursors {
     pub(super) fn covers(&self, route: Route, shard: ShardId) -> bool {
-        lock(&self.confirmed).get(&route).is_some_and(|cursor| shard <= *cursor)
+        self.confirmed.lock().get(&route).is_some_and(|cursor| shard <= *cursor)
     }
 
     pub(super) fn advance(&self, route: Route, shard: ShardId) {
         if !self.covers(route, shard) {
-            lock(&self.confirmed).insert(route, shard);
+            self.confirmed.lock().insert(route, shard);
             self.changed.notify_one();
         }
     }
 
     pub(super) fn retain(&self, is_current: impl Fn(&Route) -> bool) {
-        let mut confirmed = lock(&self.confirmed);
+        let mut confirmed = self.confirmed.lock();
         if !confirmed.keys().all(&is_current) {
             confirmed.retain(|route, _| is_current(route));
             self.changed.notify_one();
@@ -84,12 +82,12 @@ impl Cursors {
     pub(super) async fn load(&self, directory: &dyn Directory) {
         let bytes = directory.read(FILE).await.ok().flatten().unwrap_or_default();
         if let Ok(Stored { version: VERSION, cursors }) = serde_json::from_slice(&bytes) {
-            lock(&self.confirmed).extend(cursors);
+            self.confirmed.lock().extend(cursors);
         }
     }
 
     pub(super) async fn save(&self, directory: &dyn Directory) -> std::io::Result<()> {
-        let cursors = lock(&self.confirmed).iter().map(|(route, shard)| (*route, *shard)).collect();
+        let cursors = self.confirmed.lock().iter().map(|(route, shard)| (*route, *shard)).collect();
         directory.replace_atomic(FILE, serde_json::to_vec(&Stored { version: VERSION, cursors })?).await
     }
 

@@ -25,7 +25,6 @@ mod slots;
 mod tests;
 mod transfer;
 
-use crate::lock;
 use crate::map::wait_for_newest;
 use cursors::Cursors;
 use pass::Pass;
@@ -33,7 +32,7 @@ use progress::Progress;
 use raft_meta::{Consensus, Job, MetaState, Pool};
 use slots::{Limits, Slots};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use transfer::Target;
@@ -43,9 +42,8 @@ use xsan_cluster::peers::Peers;
 use xsan_cluster::report::BackfillReport;
 use xsan_env::file::Directory;
 use xsan_env::runtime::AbortOnDrop;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex};
 use xsan_node::Node;
-use xsan_pool::WorkLimits;
 use xsan_types::{DeviceId, Epoch, NodeId, PoolId};
 use xsan_wire::node::NodeApi;
 
@@ -82,7 +80,6 @@ impl Work {
 /// The backfill of one node's devices.
 pub struct Backfill {
     env: Env,
-    own: NodeId,
     node: Arc<Node>,
     meta: Arc<dyn Consensus>,
     peers: Arc<dyn Peers>,
@@ -125,10 +122,10 @@ async fn follow(backfill: &Arc<Backfill>) {
         let view = backfill.meta.view();
         let is_paused = view.is_paused(Job::Moves);
         backfill.is_paused.send_if_modified(|known| std::mem::replace(known, is_paused) != is_paused);
-        let (due, source_hosts) = due_work(&view, backfill.own, &devices);
+        let (due, source_hosts) = due_work(&view, backfill.node.id(), &devices);
         backfill.slots.set_limits(Limits::new(backfill.memory_bytes, devices.len(), source_hosts));
         tasks.retain(|work, _| due.contains(work));
-        lock(&backfill.copies).retain(|work, _| due.contains(work));
+        backfill.copies.lock().retain(|work, _| due.contains(work));
         backfill.cursors.retain(|route| view.pools.get(&route.pool).is_some_and(|it| it.map_epoch == route.map_epoch));
         for work in due.into_iter().filter(|_| !is_paused) {
             tasks.entry(work).or_insert_with(|| start(backfill, &view, work, free_at));
@@ -172,7 +169,7 @@ fn start(backfill: &Arc<Backfill>, view: &Arc<MetaState>, work: Work, free_at: M
     AbortOnDrop(match work.kind {
         Kind::Copy => {
             let pass = Pass::new(backfill, Arc::clone(view), work);
-            lock(&backfill.copies).insert(work, Arc::clone(&pass.progress));
+            backfill.copies.lock().insert(work, Arc::clone(&pass.progress));
             backfill.env.spawn("backfill of a device", copy::run(pass))
         }
         Kind::Free => backfill.env.spawn("moved shards", free::run(Arc::clone(backfill), work, free_at)),
@@ -180,12 +177,18 @@ fn start(backfill: &Arc<Backfill>, view: &Arc<MetaState>, work: Work, free_at: M
 }
 
 impl Backfill {
-    /// For `node`, whose id is `own`.
-    pub fn new(env: Env, own: NodeId, node: Arc<Node>, meta: Arc<dyn Consensus>, peers: Arc<dyn Peers>) -> Self {
-        let memory_bytes = WorkLimits::default().bytes;
+    /// For `node`, with at most `memory_bytes` of shards in flight. Without a `directory` for the progress of drains, targets verify
+    /// their copies again after a restart.
+    pub fn new(
+        env: Env,
+        node: Arc<Node>,
+        meta: Arc<dyn Consensus>,
+        peers: Arc<dyn Peers>,
+        memory_bytes: u64,
+        directory: Option<Arc<dyn Directory>>,
+    ) -> Self {
         Self {
             env,
-            own,
             node,
             meta,
             peers,
@@ -196,33 +199,21 @@ impl Backfill {
             targets: Mutex::default(),
             copies: Mutex::default(),
             cursors: Cursors::default(),
-            directory: None,
+            directory,
         }
-    }
-
-    /// Limits the shards in flight according to the host's memory budget.
-    #[must_use]
-    pub fn with_limits(self, limits: WorkLimits) -> Self {
-        Self { memory_bytes: limits.bytes, ..self }
-    }
-
-    /// Saves the progress of drains there. Without a directory, targets verify their copies again after a restart.
-    #[must_use]
-    pub fn with_directory(self, directory: Option<Arc<dyn Directory>>) -> Self {
-        Self { directory, ..self }
     }
 
     /// The progress of each device.
     pub fn reports(&self) -> Vec<BackfillReport> {
         let (now, is_paused) = (self.env.now(), *self.is_paused.borrow());
         let report = |(work, progress): (&Work, &Arc<Mutex<Progress>>)| {
-            let report = BackfillReport { pool: work.pool, device: work.device, ..lock(progress).report(now) };
+            let report = BackfillReport { pool: work.pool, device: work.device, ..progress.lock().report(now) };
             match is_paused {
                 true => BackfillReport { waits_for: Some("data moves are paused".to_owned()), ..report },
                 false => report,
             }
         };
-        lock(&self.copies).iter().map(report).collect()
+        self.copies.lock().iter().map(report).collect()
     }
 
     async fn wait_while_paused(&self) {

@@ -4,14 +4,14 @@ use super::cursors::Route;
 use super::progress::Progress;
 use super::queue::{LaneId, Page, Position, Queue};
 use super::{Backfill, Kind, Work};
-use crate::lock;
 use crate::map::place;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use lsm_block::store::stand_ins::original;
 use raft_meta::MetaState;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
+use xsan_env::Mutex;
 use xsan_types::{DeviceId, ShardId};
 use xsan_wire::node::{NodeError, ShardInfo};
 
@@ -73,7 +73,7 @@ impl Pass {
                 Some(Event::Listed(page)) => {
                     is_listing = false;
                     if let Some(totals) = queue.add(page) {
-                        lock(&self.progress).set_totals(totals);
+                        self.progress.lock().set_totals(totals);
                     }
                 }
                 Some(Event::Finished(lane)) => queue.finish(lane),
@@ -122,7 +122,7 @@ impl Pass {
             self.backfill.wait_while_paused().await;
             match step().await {
                 Ok(value) => {
-                    lock(&self.progress).failures.remove(&shard);
+                    self.progress.lock().failures.remove(&shard);
                     return value;
                 }
                 Err(reason) => self.note_failure(shard, reason),
@@ -133,7 +133,7 @@ impl Pass {
     }
 
     fn note_failure(&self, shard: Option<ShardId>, reason: String) {
-        let mut progress = lock(&self.progress);
+        let mut progress = self.progress.lock();
         // Hundreds of shards fail together when a host is offline.
         if progress.failures.is_empty() {
             let Work { kind, pool, device, .. } = self.work;

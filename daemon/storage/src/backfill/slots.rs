@@ -3,10 +3,9 @@
 //! A shard takes all that it needs at once, so one that waits holds nothing. No disk and no host may hold more memory than is still free,
 //! so one that stalls leaves some to the others.
 
-use crate::lock;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use tokio::sync::oneshot;
+use xsan_env::Mutex;
 use xsan_types::{DeviceId, NodeId, ShardId};
 
 /// Shards that are being read from one disk. Its scheduler decides how fast.
@@ -216,7 +215,7 @@ impl Slots {
     }
 
     pub(super) fn set_limits(&self, limits: Limits) {
-        let mut ledger = lock(&self.0);
+        let mut ledger = self.0.lock();
         if std::mem::replace(&mut ledger.limits, limits) != limits {
             wake(ledger.grant_waiting());
         }
@@ -224,7 +223,7 @@ impl Slots {
 
     pub(super) async fn acquire(&self, claim: Claim) -> Slot<'_> {
         let (waiter, granted) = oneshot::channel();
-        let (ticket, waiter) = lock(&self.0).request(claim, waiter);
+        let (ticket, waiter) = self.0.lock().request(claim, waiter);
         let slot = Slot { slots: self, ticket };
         wake(waiter);
         // It cannot fail: the ledger keeps the sender as long as `slot` lives.
@@ -236,14 +235,14 @@ impl Slots {
 impl Slot<'_> {
     /// The shard has been read.
     pub(super) fn release_source(&self) {
-        let waiters = lock(&self.slots.0).release_source(self.ticket);
+        let waiters = self.slots.0.lock().release_source(self.ticket);
         wake(waiters);
     }
 }
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        let waiters = lock(&self.slots.0).release(self.ticket);
+        let waiters = self.slots.0.lock().release(self.ticket);
         wake(waiters);
     }
 }

@@ -48,7 +48,14 @@ impl Bench {
     /// A pass of a source that has just started.
     fn pass(&self, kind: Kind) -> Pass {
         let (node, peers) = (Arc::clone(&self.source.node), Arc::new(OnePeer(Arc::clone(&self.target.node))));
-        let backfill = Arc::new(Backfill::new(self.env.clone(), NodeId(1), node, Arc::clone(&self.meta), peers));
+        let backfill = Arc::new(Backfill::new(
+            self.env.clone(),
+            node,
+            Arc::clone(&self.meta),
+            peers,
+            xsan_pool::WorkLimits::default().bytes,
+            None,
+        ));
         let view = self.meta.view();
         let work = Work::new(kind, &view.pools[&POOL], self.source.device);
         Pass::new(&backfill, view, work)
@@ -91,7 +98,7 @@ async fn a_backfill_resumes_after_a_restart_without_reading_what_it_has_copied()
     // The source reads the missing shard, and the target at most two, which fence it.
     let after = reads();
     assert!(after[0] - before[0] == 1 && after[1] - before[1] <= 2, "{before:?}, then {after:?}");
-    let report = lock(&pass.progress).report(bench.env.now());
+    let report = pass.progress.lock().report(bench.env.now());
     assert_eq!((report.done_bytes, report.total_bytes, report.waits_for), (40 * 8192, 40 * 8192, None));
 }
 
@@ -179,7 +186,7 @@ async fn a_shard_that_is_sealed_after_the_listing_is_copied_too() {
     node.append_shard(device, incarnation, late, 0, vec![data], xsan_wire::node::Room::Free).await.expect("appended");
     let pass = bench.pass(Kind::Copy);
     let seal = async {
-        let waits_for = || lock(&pass.progress).report(bench.env.now()).waits_for;
+        let waits_for = || pass.progress.lock().report(bench.env.now()).waits_for;
         while !waits_for().is_some_and(|reason| reason.contains("unsealed data of vm1")) {
             bench.env.sleep(Duration::from_millis(1)).await;
         }

@@ -4,13 +4,12 @@ use super::pass::{Pass, RETRY_MAX};
 use super::progress::Outcome;
 use super::queue::LaneId;
 use super::slots::Claim;
-use crate::lock;
 use lsm_block::store::stand_ins::original;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 use xsan_cluster::maps::{node_name, stand_in_successor};
-use xsan_env::{Buf, Moment};
+use xsan_env::{Buf, Moment, Mutex};
 use xsan_pool::Remains;
 use xsan_types::{DeviceId, Epoch, NodeId, PgId, PoolId, SegmentName, ShardId, ShardIndex};
 use xsan_wire::node::{HoldShard, NodeApi, NodeError, Priority, PutShard, Room, ShardInfo};
@@ -47,7 +46,7 @@ impl Default for Target {
 
 impl Target {
     fn note_unconfirmed(&self, shard: ShardId) {
-        let mut unconfirmed = lock(&self.unconfirmed);
+        let mut unconfirmed = self.unconfirmed.lock();
         if unconfirmed.len() >= UNCONFIRMED_MAX {
             unconfirmed.pop_first();
         }
@@ -56,7 +55,7 @@ impl Target {
 
     /// A full target is offered one shard a second, so that shards are not read and sent in vain.
     fn accepts_offer(&self, now: Moment) -> bool {
-        match &mut *lock(&self.full_until) {
+        match &mut *self.full_until.lock() {
             Some(until) if now < *until => false,
             Some(until) => {
                 *until = now.after(RETRY_MAX);
@@ -86,7 +85,7 @@ impl<'a> Transfer<'a> {
             return Err("its target disk was given up, and no other disk can take its data yet".to_owned());
         }
         let host = view.devices.get(&device).ok_or("the target device of a shard is unknown")?.node;
-        let target = Arc::clone(lock(&backfill.targets).entry(device).or_default());
+        let target = Arc::clone(backfill.targets.lock().entry(device).or_default());
         Ok(Self { pass, info, device, host, api: backfill.peers.storage_of(host), target })
     }
 
@@ -102,8 +101,8 @@ impl<'a> Transfer<'a> {
         let may_be_old = route.is_some_and(|route| original(shard.segment).is_some() || !cursors.covers(route, shard));
         let can_trust = || {
             !may_be_old
-                && *lock(&self.target.fenced) >= self.pass.work.map_epoch
-                && !lock(&self.target.unconfirmed).contains(&self.info.shard)
+                && *self.target.fenced.lock() >= self.pass.work.map_epoch
+                && !self.target.unconfirmed.lock().contains(&self.info.shard)
         };
         loop {
             // Only an answer to a question that was asked after the fence counts.
@@ -227,14 +226,14 @@ impl<'a> Transfer<'a> {
         let (ShardInfo { shard, hash, .. }, epoch) = (self.info, self.pass.view.epoch);
         let put = PutShard { device: self.device, shard, epoch, hash, data, room: Room::Free };
         let stored = self.api.put_shard_with(put, Priority::Rebuild).await;
-        *lock(&self.target.full_until) =
+        *self.target.full_until.lock() =
             (stored == Err(NodeError::NoSpace)).then(|| self.pass.backfill.env.now().after(RETRY_MAX));
         stored.map_err(|error| self.failed(&error))
     }
 
     fn note_confirmed(&self) {
-        lock(&self.target.unconfirmed).remove(&self.info.shard);
-        let mut fenced = lock(&self.target.fenced);
+        self.target.unconfirmed.lock().remove(&self.info.shard);
+        let mut fenced = self.target.fenced.lock();
         *fenced = self.pass.view.epoch.max(*fenced);
     }
 

@@ -202,40 +202,31 @@ impl Disks {
 
     /// The disks that are not served, with the reason or the progress of each.
     pub(super) fn not_served(&self) -> Vec<UnopenedDisk> {
-        let closed = self.unopened.iter().map(|(path, disk)| {
-            (
-                path,
-                UnopenedDisk {
-                    path: path.clone(),
-                    why: disk.why.clone(),
-                    percent: None,
-                    seconds_left: None,
-                    older_copy_of: disk.older_copy_of.map(|device| device.to_string()),
-                },
-            )
-        });
-        let opening = self.opening.iter().filter(|(path, _)| !self.served.contains_key(*path)).filter_map(
-            |(path, (_, progress))| {
-                let OpenStep { name, percent, seconds_left } = progress.upgrade()?.step()?;
+        let entry = |path: &PathBuf, why| UnopenedDisk {
+            path: path.clone(),
+            why,
+            percent: None,
+            seconds_left: None,
+            older_copy_of: None,
+        };
+        let mut all = BTreeMap::new();
+        for (path, disk) in &self.unopened {
+            let older_copy_of = disk.older_copy_of.map(|device| device.to_string());
+            all.insert(path, UnopenedDisk { older_copy_of, ..entry(path, disk.why.clone()) });
+        }
+        for (path, (_, progress)) in self.opening.iter().filter(|(path, _)| !self.served.contains_key(*path)) {
+            if let Some(OpenStep { name, percent, seconds_left }) = progress.upgrade().and_then(|it| it.step()) {
                 let why = format!(
                     "{} is being opened ({name}: {percent} %, {} left)",
                     path.display(),
                     in_words(seconds_left)
                 );
-                Some((
+                all.insert(
                     path,
-                    UnopenedDisk {
-                        path: path.clone(),
-                        why,
-                        percent: Some(percent),
-                        seconds_left: Some(seconds_left),
-                        older_copy_of: None,
-                    },
-                ))
-            },
-        );
-        let mut all: BTreeMap<_, _> = closed.collect();
-        all.extend(opening);
+                    UnopenedDisk { percent: Some(percent), seconds_left: Some(seconds_left), ..entry(path, why) },
+                );
+            }
+        }
         all.into_values().collect()
     }
 

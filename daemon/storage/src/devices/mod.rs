@@ -10,13 +10,12 @@ mod search;
 mod stamps;
 
 pub use inventory::{Disks, OpenDisks};
-pub use platform::{Addition, Platform, check_history};
+pub use platform::{Addition, Platform};
 
 use crate::disks::blank::{refuse_repeated, refuse_used};
 use crate::disks::label::{check_cluster, check_servable, device_label, older_copy, read_label};
 use crate::disks::{Storage, stable_name};
 use crate::follow::free_outdated;
-use crate::lock;
 use crate::map::wait_for_newest;
 use crate::probe::{self, DiskProbe, WRITE_HANGS_AFTER};
 use futures::future::join_all;
@@ -25,13 +24,13 @@ use opening::{Locks, Opening};
 use raft_meta::Command;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_cluster::report::NodeReport;
 use xsan_cluster::{ClusterError, Member};
-use xsan_env::Disk;
 use xsan_env::runtime::TaskHandle;
+use xsan_env::{Disk, Mutex};
 use xsan_node::{DeviceIdentity, DiskLabel, Node, PassingFault};
 use xsan_types::DeviceId;
 use xsan_wire::node::NodeError;
@@ -113,7 +112,7 @@ impl Devices {
 
     /// Stops probing the disks.
     pub fn stop_probes(&self) {
-        std::mem::take(&mut *lock(&self.probes)).into_values().for_each(|(_, task)| task.abort());
+        std::mem::take(&mut *self.probes.lock()).into_values().for_each(|(_, task)| task.abort());
     }
 
     /// What opens the disks.
@@ -123,18 +122,18 @@ impl Devices {
 
     /// The disks that are served, with their devices.
     pub fn served(&self) -> BTreeMap<PathBuf, DeviceId> {
-        lock(&self.disks).served.clone()
+        self.disks.lock().served.clone()
     }
 
     /// The disks in the settings that are not served, with the reasons.
     pub fn unopened(&self) -> BTreeMap<PathBuf, String> {
-        lock(&self.disks).not_served().into_iter().map(|disk| (disk.path, disk.why)).collect()
+        self.disks.lock().not_served().into_iter().map(|disk| (disk.path, disk.why)).collect()
     }
 
     /// The age of the oldest unanswered probe, or of a write that hangs. A disk that is handled as stalled does not count against its host.
     pub fn silent_for(&self) -> Duration {
         let write = self.node.oldest_unanswered().map(|began| self.member.env.now().since(began));
-        let probes = lock(&self.probes);
+        let probes = self.probes.lock();
         let responsive = probes.iter().filter(|(id, _)| !self.node.is_stalled(**id));
         let probe = responsive.map(|(id, (probe, _))| probe.unresponsive_for(&self.node, *id)).max();
         probe.max(write.filter(|age| *age > WRITE_HANGS_AFTER)).unwrap_or_default()
@@ -142,12 +141,12 @@ impl Devices {
 
     /// Adds the paths of the disks to a report, and the disks that are slow or not served.
     pub fn fill_report(&self, report: &mut NodeReport) {
-        report.paths = lock(&self.disks).served.iter().map(|(path, id)| (*id, path.display().to_string())).collect();
+        report.paths = self.disks.lock().served.iter().map(|(path, id)| (*id, path.display().to_string())).collect();
         report.slow_disks =
-            lock(&self.probes).iter().filter_map(|(id, (probe, _))| probe.slowness(&self.node, *id)).collect();
-        report.unopened = lock(&self.disks).not_served();
+            self.probes.lock().iter().filter_map(|(id, (probe, _))| probe.slowness(&self.node, *id)).collect();
+        report.unopened = self.disks.lock().not_served();
         let errors = |(id, (probe, _)): (&DeviceId, &(Arc<DiskProbe>, _))| (*id, probe.errors());
-        report.disk_errors = lock(&self.probes).iter().map(errors).collect();
+        report.disk_errors = self.probes.lock().iter().map(errors).collect();
         report.failed_indexes = self.node.device_ids();
         report.failed_indexes.retain(|device| self.fault(*device) == Some(PassingFault::Index));
     }
@@ -163,7 +162,7 @@ impl Devices {
             path = stable_name(path);
         }
         let _path = self.locks.path(&path).await;
-        let device = lock(&self.disks).device_at(&path);
+        let device = self.disks.lock().device_at(&path);
         if let Some(device) = device {
             // It may be being opened or closed.
             drop(self.locks.device(device).await);
@@ -171,7 +170,7 @@ impl Devices {
         if let Some(device) = device.filter(|device| self.fault(*device).is_some()) {
             self.release(&path, device).await?;
         }
-        let served = lock(&self.disks).served.clone();
+        let served = self.disks.lock().served.clone();
         if let Some(&device) = served.get(&path) {
             return match self.member.view().devices.contains_key(&device) {
                 true => Err(ClusterError::AddedAlready { path, device }),
@@ -222,7 +221,7 @@ impl Devices {
             return Err(error);
         }
         if let Some(old_name) = old_name {
-            lock(&self.disks).unopened.remove(&old_name);
+            self.disks.lock().unopened.remove(&old_name);
         }
         Ok(())
     }
@@ -233,7 +232,7 @@ impl Devices {
         old: Option<&PathBuf>,
         new: Option<&PathBuf>,
     ) -> Result<(Option<Vec<PathBuf>>, Vec<PathBuf>), ClusterError> {
-        let _editing = lock(&self.editing);
+        let _editing = self.editing.lock();
         let mut paths = self.settings.paths()?;
         paths.retain(|kept| Some(kept) != old);
         paths.extend(new.cloned());
@@ -242,7 +241,7 @@ impl Devices {
 
     /// Restores the setting from `before`, unless another disk has changed it since it was `written`. Returns whether it did.
     fn restore_paths(&self, before: Option<Vec<PathBuf>>, written: &[PathBuf]) -> Result<bool, ClusterError> {
-        let _editing = lock(&self.editing);
+        let _editing = self.editing.lock();
         let is_unchanged = self.settings.paths()? == written;
         if is_unchanged {
             self.settings.set_paths(before)?;
@@ -287,12 +286,12 @@ impl Devices {
         }
         let (node, dir, progress) = (&*self.node, self.settings.dir(), opening.progress());
         let outdated = &|device| older_copy(&self.member.view(), device, path);
-        lock(&self.disks).show(path, opening);
+        self.disks.lock().show(path, opening);
         let addition =
             Addition { node, name, dir, device, disk: Arc::clone(disk), is_verified: true, progress, outdated };
         self.platform.open_device(addition).await?;
         {
-            let mut disks = lock(&self.disks);
+            let mut disks = self.disks.lock();
             disks.unopened.remove(path);
             disks.served.insert(path.to_owned(), device);
         }
@@ -323,7 +322,7 @@ impl Devices {
     /// Serves the disks that the daemon started without. None waits for another.
     async fn serve_missing(self: &Arc<Self>) {
         let (late, awaited) = {
-            let mut disks = lock(&self.disks);
+            let mut disks = self.disks.lock();
             (std::mem::take(&mut disks.late), disks.awaited())
         };
         let late = join_all(late.into_iter().map(|late| self.finish_opening(late)));
@@ -337,14 +336,14 @@ impl Devices {
             Late::Silent(path, answered) => {
                 let locked = self.locks.path(&path).await;
                 answered.await;
-                lock(&self.disks).unopened.entry(path.clone()).and_modify(|disk| disk.may_appear = true);
+                self.disks.lock().unopened.entry(path.clone()).and_modify(|disk| disk.may_appear = true);
                 drop(locked);
                 return self.await_disk(path).await;
             }
         };
         let paths: Vec<PathBuf> = copies.iter().map(|own| own.path.clone()).collect();
         let added = adding.await;
-        let served = lock(&self.disks).note_added(copies, added);
+        let served = self.disks.lock().note_added(copies, added);
         if let Some((device, disk)) = served {
             self.start_probe(device, &disk);
             tracing::info!(%device, "serving a device");
@@ -361,7 +360,7 @@ impl Devices {
     async fn catch_up(self: &Arc<Self>, device: DeviceId) {
         wait_for_newest(&self.member.env, &self.member.group).await;
         if self.member.view().is_given_up(device) {
-            lock(&self.disks).unverified.retain(|(_, label)| label.identity.device != device);
+            self.disks.lock().unverified.retain(|(_, label)| label.identity.device != device);
             // If that happened while it was being opened, `follow_removals` closes it first.
             drop(self.locks.device(device).await);
             if self.node.has_device(device) {
@@ -377,8 +376,8 @@ impl Devices {
 
     /// Records a device that has missed the start of the daemon: its stable name in the settings, and a new device in the metadata.
     async fn record_late(&self, device: DeviceId) {
-        lock(&self.disks).use_stable_names(|renamed| {
-            let _editing = lock(&self.editing);
+        self.disks.lock().use_stable_names(|renamed| {
+            let _editing = self.editing.lock();
             let paths = self.settings.paths()?.into_iter().map(|path| renamed.get(&path).cloned().unwrap_or(path));
             self.settings.set_paths(Some(paths.collect())).map(drop)
         });
@@ -403,7 +402,7 @@ impl Devices {
 
     /// Retries a disk until it has appeared or was refused.
     async fn await_disk(&self, path: PathBuf) {
-        let is_awaited = || lock(&self.disks).awaited().contains(&path);
+        let is_awaited = || self.disks.lock().awaited().contains(&path);
         while is_awaited() {
             wait_for_newest(&self.member.env, &self.member.group).await;
             let locked = self.locks.path(&path).await;
@@ -412,13 +411,13 @@ impl Devices {
             {
                 // Unless the error may pass, only `xsan device add` retries it.
                 let refused = Unopened::because(&error);
-                let before = lock(&self.disks).unopened.insert(path.clone(), refused.clone());
+                let before = self.disks.lock().unopened.insert(path.clone(), refused.clone());
                 if before.is_none_or(|before| before.why != refused.why) {
                     tracing::warn!(path = %path.display(), %error, "cannot serve a disk that has appeared");
                 }
             }
             drop(locked);
-            let served = lock(&self.disks).served.get(&path).copied();
+            let served = self.disks.lock().served.get(&path).copied();
             if let Some(device) = served {
                 return self.record_late(device).await;
             }
@@ -437,7 +436,7 @@ impl Devices {
     /// Checks the disks that were opened at the start against the current metadata. Closes older copies, and disks that now
     /// belong to another node.
     fn verify(self: &Arc<Self>) {
-        let unverified = std::mem::take(&mut lock(&self.disks).unverified);
+        let unverified = std::mem::take(&mut self.disks.lock().unverified);
         for (path, label) in unverified {
             let device = label.identity.device;
             match check_servable(&self.member.view(), self.node.id(), &label, &path) {
@@ -458,7 +457,7 @@ impl Devices {
         let _device = self.locks.device(device).await;
         self.close(device).await;
         {
-            let mut disks = lock(&self.disks);
+            let mut disks = self.disks.lock();
             if let Some(path) = disks.path_of_served(device) {
                 disks.served.remove(&path);
                 disks.unopened.insert(path, why);
@@ -511,7 +510,7 @@ impl Devices {
     }
 
     async fn remove_or_log(&self, device: DeviceId) {
-        let disk = lock(&self.probes).get(&device).map(|(probe, _)| Arc::clone(&probe.disk));
+        let disk = self.probes.lock().get(&device).map(|(probe, _)| Arc::clone(&probe.disk));
         let locked = self.locks.device(device).await;
         self.close(device).await;
         let forget = || async { self.forget(device) };
@@ -532,7 +531,7 @@ impl Devices {
         let path = match self.path_of(device) {
             Some(path) => path,
             // Another disk has replaced it already.
-            None if lock(&self.disks).unidentified().is_empty() => return Ok(()),
+            None if self.disks.lock().unidentified().is_empty() => return Ok(()),
             None => {
                 return Err(ClusterError::Invalid(format!(
                     "cannot tell which path in {} is device {device}: remove it from `devices` manually",
@@ -541,7 +540,7 @@ impl Devices {
             }
         };
         self.replace_path(Some(&path), None)?;
-        let mut disks = lock(&self.disks);
+        let mut disks = self.disks.lock();
         disks.served.remove(&path);
         disks.unopened.remove(&path);
         tracing::info!(%device, "this node no longer serves a device; its disk can be removed");
@@ -555,14 +554,14 @@ impl Devices {
 
     /// Returns its disk.
     fn stop_probe(&self, device: DeviceId) -> Option<Arc<dyn Disk>> {
-        let (probe, task) = lock(&self.probes).remove(&device)?;
+        let (probe, task) = self.probes.lock().remove(&device)?;
         task.abort();
         Some(Arc::clone(&probe.disk))
     }
 
     /// The path of a device's disk. For a device that is not open, it is known only if no other device is missing.
     fn path_of(&self, device: DeviceId) -> Option<PathBuf> {
-        let (disks, view) = (lock(&self.disks), self.member.view());
+        let (disks, view) = (self.disks.lock(), self.member.view());
         let is_missing = |other: &DeviceId| !self.node.has_device(*other) && !disks.is_opening(*other);
         let mut missing = view.devices_of(self.node.id()).map(|other| other.id).filter(is_missing);
         let candidates = disks.unidentified();
@@ -573,6 +572,6 @@ impl Devices {
     fn start_probe(&self, device: DeviceId, disk: &Arc<dyn Disk>) {
         let probe = Arc::new(DiskProbe::new(&self.member.env, self.storage.buffers(), disk));
         let task = self.member.env.spawn("disk probe", probe::run(Arc::clone(&probe), Arc::clone(&self.node), device));
-        lock(&self.probes).insert(device, (probe, task));
+        self.probes.lock().insert(device, (probe, task));
     }
 }

@@ -1,10 +1,10 @@
 //! Keeps changes of one disk or device apart, without making those of others wait: opening a disk can take hours.
 
-use crate::lock;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use xsan_env::Mutex;
 use xsan_node::OpenProgress;
 use xsan_types::DeviceId;
 
@@ -28,7 +28,7 @@ impl Locks {
     }
 
     fn of(&self, key: Key) -> Arc<AsyncMutex<()>> {
-        let mut locks = lock(&self.0);
+        let mut locks = self.0.lock();
         locks.retain(|_, lock| Arc::strong_count(lock) > 1);
         Arc::clone(locks.entry(key).or_default())
     }

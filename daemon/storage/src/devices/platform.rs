@@ -41,14 +41,6 @@ pub struct Addition<'a> {
     pub outdated: &'a (dyn Fn(DeviceId) -> ClusterError + Sync),
 }
 
-/// What [`Platform::open_device`] does first.
-///
-/// # Errors
-/// The disk is unreadable, or the metadata has two histories.
-pub async fn check_history(storage: &Storage, disk: &Arc<dyn Disk>) -> Result<(), ClusterError> {
-    storage.check_history(disk).await
-}
-
 /// The system disk of a host, and direct access to its data disks.
 pub trait Platform: Send + Sync + 'static {
     /// Opens a device with its shard index. The error is `Io` if it may pass.

@@ -3,7 +3,6 @@
 use super::Devices;
 use super::inventory::Unopened;
 use crate::disks::label::{check_servable, read_label};
-use crate::lock;
 use crate::map::wait_for_newest;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -70,7 +69,7 @@ impl Devices {
                 self.fault(*device).is_some_and(|fault| backoff(fault).is_due(fault, env.now()))
             };
             let failed = self.served().into_iter().filter(|(_, device)| is_due(device)).map(|(path, _)| path);
-            let released: Vec<PathBuf> = lock(&self.disks).released.keys().cloned().collect();
+            let released: Vec<PathBuf> = self.disks.lock().released.keys().cloned().collect();
             for path in failed.chain(released) {
                 if busy.insert(path.clone()) {
                     running.push(self.reopen(path));
@@ -82,7 +81,7 @@ impl Devices {
     /// Returns the device and its fault, if that seemed to have passed.
     async fn reopen(&self, path: PathBuf) -> (PathBuf, Option<(DeviceId, PassingFault)>) {
         let locked = self.locks.path(&path).await;
-        let (device, mut attempted) = (lock(&self.disks).served.get(&path).copied(), None);
+        let (device, mut attempted) = (self.disks.lock().served.get(&path).copied(), None);
         if let Some(device) = device
             && let Some(fault) = self.fault(device)
             && self.has_fault_passed(&path, device, TestDepth::Write).await
@@ -94,7 +93,7 @@ impl Devices {
         }
         drop(locked);
         self.await_disk(path.clone()).await;
-        lock(&self.disks).released.remove(&path);
+        self.disks.lock().released.remove(&path);
         (path, attempted)
     }
 
@@ -116,7 +115,7 @@ impl Devices {
     pub(super) async fn release_renamed(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<(), ClusterError> {
         let Some(label) = read_label(disk, path).await? else { return Ok(()) };
         let device = label.identity.device;
-        let old_path = lock(&self.disks).path_of_served(device);
+        let old_path = self.disks.lock().path_of_served(device);
         let Some(old_path) = old_path.filter(|_| self.node.is_unreadable(device)) else { return Ok(()) };
         check_servable(&*self.member.newest_view().await?, self.node.id(), &label, path)?;
         let _path = self.locks.path(&old_path).await;
@@ -135,7 +134,7 @@ impl Devices {
         let is_disk_sound = self.fault(device) == Some(PassingFault::Index);
         let disk = self.stop_probe(device).filter(|_| is_disk_sound);
         {
-            let mut disks = lock(&self.disks);
+            let mut disks = self.disks.lock();
             let why = format!("{} is being reopened after a fault", path.display());
             disks.served.remove(path);
             disks.unopened.insert(path.to_owned(), Unopened { why, may_appear: true, older_copy_of: None });
@@ -149,7 +148,7 @@ impl Devices {
 
     /// Opens a disk, unless it has stayed open when its device was closed.
     pub(super) async fn open_disk(&self, path: &Path) -> Result<Arc<dyn Disk>, ClusterError> {
-        let open = lock(&self.disks).released.get_mut(path).and_then(Option::take);
+        let open = self.disks.lock().released.get_mut(path).and_then(Option::take);
         match open {
             Some(disk) => Ok(disk),
             None => self.storage.open_disk(path, None).await,

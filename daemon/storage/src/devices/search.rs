@@ -4,7 +4,6 @@ use super::Devices;
 use super::reopening::TEST_EVERY;
 use crate::disks::blank::refuse_repeated;
 use crate::disks::label::device_label;
-use crate::lock;
 use crate::map::wait_for_newest;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -34,7 +33,7 @@ impl Devices {
                 () = env.sleep(until_next(env, TEST_EVERY)) => {}
             }
             // Otherwise the operator has taken the disk out of the settings.
-            let lacks_disk = !lock(&self.disks).unidentified().is_empty();
+            let lacks_disk = !self.disks.lock().unidentified().is_empty();
             let missing = if lacks_disk { self.missing() } else { Vec::new() };
             refused.retain(|device, _| missing.contains(device));
             for device in missing.into_iter().filter(|device| busy.insert(*device)) {
@@ -46,7 +45,7 @@ impl Devices {
 
     /// The devices of this node that are neither open nor being opened.
     fn missing(&self) -> Vec<DeviceId> {
-        let (disks, view) = (lock(&self.disks), self.member.view());
+        let (disks, view) = (self.disks.lock(), self.member.view());
         let own = view.devices_of(self.node.id()).map(|device| device.id).filter(|id| !view.is_given_up(*id));
         own.filter(|id| !self.node.has_device(*id) && !disks.is_opening(*id)).collect()
     }
@@ -68,7 +67,7 @@ impl Devices {
         let path = self.settings.paths()?.into_iter().find(is_it).unwrap_or(found);
         let _path = self.locks.path(&path).await;
         let is_handled = {
-            let disks = lock(&self.disks);
+            let disks = self.disks.lock();
             disks.served.contains_key(&path) || disks.awaited().contains(&path)
         };
         if is_handled || !self.missing().contains(&device) {
@@ -81,10 +80,10 @@ impl Devices {
 
     /// While several devices are missing, nothing shows which path was whose. Once none is, all those paths are outdated.
     fn forget_former_paths(&self) -> Result<(), ClusterError> {
-        let former = if self.missing().is_empty() { lock(&self.disks).awaited() } else { Vec::new() };
-        for path in former.iter().filter(|path| lock(&self.disks).device_at(path).is_none()) {
+        let former = if self.missing().is_empty() { self.disks.lock().awaited() } else { Vec::new() };
+        for path in former.iter().filter(|path| self.disks.lock().device_at(path).is_none()) {
             self.replace_path(Some(path), None)?;
-            lock(&self.disks).unopened.remove(path);
+            self.disks.lock().unopened.remove(path);
         }
         Ok(())
     }

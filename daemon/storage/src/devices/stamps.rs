@@ -3,7 +3,6 @@
 
 use super::Devices;
 use crate::map::wait_for_newest;
-use raft_meta::format::SAFEGUARDS_SINCE;
 use raft_meta::{Command, Consensus, DiskCommand, MetaState, SafeguardCommand};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,18 +56,15 @@ impl Devices {
         }
     }
 
-    /// The devices that are served here and whose stamps the metadata can record.
+    /// The devices that are served here.
     fn stamped_devices(&self, view: &MetaState) -> Vec<DeviceId> {
         let own = view.devices_of(self.node.id()).map(|device| device.id);
-        own.filter(|device| view.version() >= SAFEGUARDS_SINCE && self.node.has_device(*device)).collect()
+        own.filter(|device| self.node.has_device(*device)).collect()
     }
 
     /// Advances the stamps of devices and records them. Returns false if the metadata did not answer. A device that takes no
     /// writes keeps its stamp.
     pub(super) async fn record_stamps(&self, devices: &[DeviceId]) -> bool {
-        if self.member.view().version() < SAFEGUARDS_SINCE {
-            return true;
-        }
         let advance = |&device| async move { Some((device, self.node.advance_stamp(device).await.ok()?)) };
         let stamps = futures::future::join_all(devices.iter().map(advance)).await;
         let stamps: BTreeMap<DeviceId, u64> = stamps.into_iter().flatten().collect();

@@ -82,8 +82,9 @@ impl Storage {
         Self { history: Some((group.clone(), authority.to_owned())), ..self }
     }
 
-    /// Keeps a disk closed if the metadata has two histories, so that neither overwrites the other.
-    pub(crate) async fn check_history(&self, disk: &Arc<dyn Disk>) -> Result<(), ClusterError> {
+    /// Keeps a disk closed if the metadata has two histories, so that neither overwrites the other. Opening a device
+    /// begins with this.
+    pub async fn check_history(&self, disk: &Arc<dyn Disk>) -> Result<(), ClusterError> {
         let Some((group, authority)) = &self.history else { return Ok(()) };
         match crate::metadata_copy::read(disk).await {
             Ok(Some(copy)) => group.compare_copy(copy.device.device, copy.position, &copy.state, authority),

@@ -4,7 +4,6 @@ use super::writer::{ANSWER_TIMEOUT, FREE_TIMEOUT};
 use super::{Copies, Position};
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, future};
-use raft_meta::format::SAFEGUARDS_SINCE;
 use raft_meta::{Command, Consensus, MetaError, MetaState, NodeState, Outcome, RaftGroup};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -59,7 +58,6 @@ impl CopiedConsensus {
         is_held
     }
 
-    /// A host of an older release refuses the request, which counts as "no".
     async fn holds(&self, node: NodeId, position: Position) -> bool {
         if node == self.own {
             return self.copies.any_holds(position).await;
@@ -98,8 +96,7 @@ impl Consensus for CopiedConsensus {
         Box::pin(async move {
             let outcome = proposed.await?;
             let position = this.group.position();
-            // Before that version, hosts of an older release may be the only ones with disks.
-            if precedes_writes && this.group.view().version() >= SAFEGUARDS_SINCE {
+            if precedes_writes {
                 wait_for_first_copy(&this.env, || this.wait_for_hosts(position)).await;
             } else {
                 this.wait_for_hosts(position).await;

@@ -1,16 +1,15 @@
 //! Keeps the copies on this host's devices current. Each device is written independently, so one that hangs delays no other.
 
 use super::{Position, from_stored, to_stored};
-use crate::lock;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use raft_meta::copy::{Update, encode_base};
 use raft_meta::{Consensus, RaftGroup};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex};
 use xsan_node::Node;
 use xsan_node::metadata_copy::CopyWriter;
 use xsan_types::DeviceId;
@@ -73,7 +72,7 @@ impl Copies {
                 biased;
                 Some(ended) = writers.next() => {
                     served.remove(&ended);
-                    lock(&self.progress).remove(&ended);
+                    self.progress.lock().remove(&ended);
                     self.progressed.notify_waiters();
                 }
                 _ = changed.changed() => {}
@@ -132,13 +131,13 @@ impl Copies {
     }
 
     fn record(&self, device: DeviceId, change: impl FnOnce(&mut Progress)) {
-        change(lock(&self.progress).entry(device).or_default());
+        change(self.progress.lock().entry(device).or_default());
         self.progressed.notify_waiters();
     }
 
     /// The devices whose last write of the copy failed.
     pub fn stale(&self) -> Vec<DeviceId> {
-        lock(&self.progress).iter().filter(|(_, progress)| progress.has_failed).map(|(device, _)| *device).collect()
+        self.progress.lock().iter().filter(|(_, progress)| progress.has_failed).map(|(device, _)| *device).collect()
     }
 
     /// Waits briefly until one device holds `position`, and returns whether one does.
@@ -155,7 +154,8 @@ impl Copies {
     pub async fn current(&self) -> Vec<DeviceId> {
         let position = self.group.position();
         self.all_hold(position).await;
-        lock(&self.progress)
+        self.progress
+            .lock()
             .iter()
             .filter(|(_, progress)| progress.position >= position)
             .map(|(device, _)| *device)
@@ -185,7 +185,7 @@ impl Copies {
 
     /// A device whose writer has not started yet holds nothing.
     fn progress_of_devices(&self) -> Vec<Progress> {
-        let (devices, all) = (self.node.device_ids(), lock(&self.progress));
+        let (devices, all) = (self.node.device_ids(), self.progress.lock());
         devices.iter().map(|device| all.get(device).copied().unwrap_or_default()).collect()
     }
 }

@@ -8,7 +8,6 @@
 mod progress;
 mod retries;
 
-use crate::lock;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use lsm_block::store::StoreError;
@@ -18,14 +17,14 @@ use retries::Retries;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_api::{Damage, ScrubReport};
 use xsan_cluster::PoolAccess;
 use xsan_cluster::events::News;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex};
 use xsan_node::{Node, Symptom};
 use xsan_types::{DeviceId, ShardId, VolumeId};
 use xsan_wire::node::{NodeApi, NodeError, Priority, ShardInfo};
@@ -131,26 +130,14 @@ impl Scrubber {
         Self { every, ..self }
     }
 
-    fn report_mut(&self) -> MutexGuard<'_, ScrubReport> {
-        lock(&self.report)
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        lock(&self.progress)
-    }
-
-    fn retries(&self) -> MutexGuard<'_, Retries> {
-        lock(&self.retries)
-    }
-
     /// The progress, and the damage found.
     pub fn report(&self) -> ScrubReport {
         self.state().0
     }
 
     fn state(&self) -> (ScrubReport, Progress) {
-        let locked = self.report_mut();
-        let (mut report, progress) = (locked.clone(), self.progress().clone());
+        let locked = self.report.lock();
+        let (mut report, progress) = (locked.clone(), self.progress.lock().clone());
         progress.summarize(self.env.now(), self.is_hurried.load(Ordering::Relaxed), &mut report);
         (report, progress)
     }
@@ -158,7 +145,7 @@ impl Scrubber {
     /// Starts a pass, or continues the current one, as fast as the devices' schedulers allow.
     pub fn hurry(&self) {
         if !self.is_hurried.swap(true, Ordering::Relaxed) {
-            self.progress().measure_from(self.env.now());
+            self.progress.lock().measure_from(self.env.now());
         }
         self.hurried.notify_waiters();
         self.asked.notify_one();
@@ -177,7 +164,7 @@ impl Scrubber {
     }
 
     fn until_due(&self) -> Duration {
-        let (mut report, now) = (self.report_mut(), self.env.wall_millis());
+        let (mut report, now) = (self.report.lock(), self.env.wall_millis());
         // The clock may have been set back.
         report.began_millis = report.began_millis.min(now);
         let due = report.began_millis.saturating_add(u64::try_from(self.every.as_millis()).unwrap_or(u64::MAX));
@@ -187,7 +174,7 @@ impl Scrubber {
 
     /// The time until the running pass should end.
     fn time_left(&self) -> Duration {
-        let elapsed = self.env.wall_millis().saturating_sub(self.report_mut().began_millis);
+        let elapsed = self.env.wall_millis().saturating_sub(self.report.lock().began_millis);
         self.every.saturating_sub(Duration::from_millis(elapsed))
     }
 
@@ -207,22 +194,22 @@ impl Scrubber {
         let devices = self.devices().await;
         {
             let now = self.env.wall_millis();
-            let mut report = self.report_mut();
+            let mut report = self.report.lock();
             if !report.is_running {
                 let (ended_millis, damage) = (report.ended_millis, std::mem::take(&mut report.damage));
                 *report = ScrubReport { began_millis: now, ended_millis, damage, ..ScrubReport::default() };
-                *self.progress() = Progress::default();
+                *self.progress.lock() = Progress::default();
             }
             report.is_running = true;
-            self.progress().resume(&report, &devices);
-            self.progress().update(self.env.now(), &devices);
+            self.progress.lock().resume(&report, &devices);
+            self.progress.lock().update(self.env.now(), &devices);
         }
         // A restart must not drop a pass that somebody has asked for.
         self.save().await;
         let unfinished = self.read_devices().await;
         self.is_hurried.store(false, Ordering::Relaxed);
-        let mut report = self.report_mut();
-        std::mem::take(&mut *self.progress()).summarize(self.env.now(), false, &mut report);
+        let mut report = self.report.lock();
+        std::mem::take(&mut *self.progress.lock()).summarize(self.env.now(), false, &mut report);
         (report.is_running, report.at, report.rate, report.eta_seconds) = (false, None, None, None);
         (report.unread, report.ended_millis) = (report.unread + unfinished, Some(self.env.wall_millis()));
         if report.unread == 0 {
@@ -244,7 +231,7 @@ impl Scrubber {
             let (devices, now) = (self.devices().await, self.env.now());
             let is_due = self.is_hurried.load(Ordering::Relaxed) || self.time_left().is_zero();
             {
-                let mut progress = self.progress();
+                let mut progress = self.progress.lock();
                 progress.update(now, &devices);
                 if let Some(unfinished) = progress.outcome(now, is_due) {
                     return unfinished;
@@ -255,7 +242,7 @@ impl Scrubber {
                     if may_respond && !progress.of(device).is_done && reading.insert(device) {
                         readers.push(async move {
                             match self.read_device(device).await {
-                                Ok(()) => self.progress().of(device).finish(),
+                                Ok(()) => self.progress.lock().of(device).finish(),
                                 Err(Offline) => self.env.sleep(LOOK_AGAIN).await,
                             }
                             device
@@ -276,7 +263,7 @@ impl Scrubber {
         if *error == NodeError::Unavailable || !self.node.has_device(device) {
             return Err(Offline);
         }
-        self.report_mut().unread += 1;
+        self.report.lock().unread += 1;
         Ok(())
     }
 
@@ -297,8 +284,8 @@ impl Scrubber {
     /// Reads a device from where it stopped.
     async fn read_device(&self, device: DeviceId) -> Result<(), Offline> {
         let mut due = self.env.now();
-        self.progress().of(device).measure_from(due);
-        let after = self.progress().of(device).at;
+        self.progress.lock().of(device).measure_from(due);
+        let after = self.progress.lock().of(device).at;
         self.read_log(device).await?;
         let mut volumes: Vec<VolumeId> = self.pools.view().live_volumes().map(|volume| volume.id).collect();
         volumes.retain(|volume| after.is_none_or(|after| *volume >= after.segment.volume));
@@ -328,13 +315,13 @@ impl Scrubber {
     async fn read_shards(&self, device: DeviceId, shards: &[ShardInfo]) -> Result<(), Offline> {
         while self.pools.view().is_paused(Job::Scrub) {
             self.env.sleep(LOOK_AGAIN).await;
-            self.progress().of(device).measure_from(self.env.now());
+            self.progress.lock().of(device).measure_from(self.env.now());
         }
         let reads: Vec<_> = shards.iter().map(|info| self.read_shard(device, info)).collect();
         let outcomes = futures::future::join_all(reads).await;
         for (info, outcome) in shards.iter().zip(outcomes) {
             outcome.or_else(|error| self.count_unread(device, &error))?;
-            self.progress().of(device).advance(info.shard, info.bytes);
+            self.progress.lock().of(device).advance(info.shard, info.bytes);
         }
         Ok(())
     }
@@ -347,7 +334,7 @@ impl Scrubber {
             return now;
         }
         let left = self.time_left();
-        let time = self.progress().of(device).time_for(bytes, self.every, left);
+        let time = self.progress.lock().of(device).time_for(bytes, self.every, left);
         // After a pause or a stall, the rate makes up for the lost time, not a burst.
         let next = if now.since(due) > LATE_MAX { now } else { due.after(time) };
         if next > now {
@@ -374,7 +361,7 @@ impl Scrubber {
             Err(error) => return Err(error),
         }
         // Rewrite a header only if the data is intact, which proves that the index has the right location.
-        let is_intact = !self.retries().contains((device, info.shard));
+        let is_intact = !self.retries.lock().contains((device, info.shard));
         if is_intact && self.node.repair_header(device, info.shard).await? {
             self.note(device, info.shard, None);
         }
@@ -391,13 +378,14 @@ impl Scrubber {
     }
 
     fn is_reported(&self, device: DeviceId, shard: ShardId) -> bool {
-        self.report_mut().damage.iter().any(|known| (known.device, known.id) == (device, Some(shard)))
+        self.report.lock().damage.iter().any(|known| (known.device, known.id) == (device, Some(shard)))
     }
 
     /// Clears the damage of a shard that is intact or deleted.
     fn forget(&self, device: DeviceId, shard: ShardId) {
-        self.retries().remove((device, shard));
-        self.report_mut()
+        self.retries.lock().remove((device, shard));
+        self.report
+            .lock()
             .damage
             .retain(|known| known.left.is_none() || (known.device, known.id) != (device, Some(shard)));
     }
@@ -438,13 +426,13 @@ impl Scrubber {
             }
         };
         if left.is_none() {
-            self.retries().remove((device, shard));
+            self.retries.lock().remove((device, shard));
         }
-        if left.is_none() || self.retries().insert(self.env.now(), (device, shard)) {
+        if left.is_none() || self.retries.lock().insert(self.env.now(), (device, shard)) {
             tracing::warn!(%shard, "{message}");
             (self.emit)(vec![("damage_found".into(), name, message)]);
         }
-        let mut report = self.report_mut();
+        let mut report = self.report.lock();
         let is_left = |known: &&Damage| known.left.is_some() && (known.device, known.id) == (device, Some(shard));
         let at_millis = report.damage.iter().find(is_left).map_or(self.env.wall_millis(), |known| known.at_millis);
         let damage = Damage { at_millis, device, volume, shard: shard.to_string(), id: Some(shard), left };
@@ -479,7 +467,7 @@ async fn repair_reported(scrubber: &Scrubber) {
     loop {
         let ((device, shard), symptom) = scrubber.node.next_damaged().await;
         // A rebuild that fails meets the same damage again and again.
-        if !scrubber.retries().contains((device, shard)) {
+        if !scrubber.retries.lock().contains((device, shard)) {
             scrubber.read_now(device, shard).await;
             // The reader may have repaired all of it. The damage is reported anyway.
             if symptom == Symptom::Rewritten && !scrubber.is_reported(device, shard) {
@@ -493,15 +481,15 @@ async fn repair_reported(scrubber: &Scrubber) {
 async fn retry_repairs(scrubber: &Scrubber) {
     let mut epoch = scrubber.pools.view().epoch;
     loop {
-        while scrubber.retries().is_empty() {
+        while scrubber.retries.lock().is_empty() {
             scrubber.noted.notified().await;
         }
         scrubber.env.sleep(LOOK_AGAIN).await;
         let (now, before) = (scrubber.env.now(), std::mem::replace(&mut epoch, scrubber.pools.view().epoch));
         if epoch != before {
-            scrubber.retries().hurry(now);
+            scrubber.retries.lock().hurry(now);
         }
-        let due = scrubber.retries().take_due(now);
+        let due = scrubber.retries.lock().take_due(now);
         for (device, shard) in &due {
             scrubber.read_now(*device, *shard).await;
         }

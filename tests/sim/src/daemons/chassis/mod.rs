@@ -17,7 +17,7 @@ use xsan_env::os_disk::DiskOptions;
 use xsan_env::runtime::BoxFuture;
 use xsan_node::shard_index::IndexError;
 use xsan_node::{DeviceHandle, DiskTest, Node, NodeOpenError, ShardIndex};
-use xsan_storage::devices::{Addition, DeviceSettings, Disks, OpenDisks, Platform, check_history};
+use xsan_storage::devices::{Addition, DeviceSettings, Disks, OpenDisks, Platform};
 use xsan_storage::disks::{DiskDriver, Storage};
 use xsan_types::{ClusterId, DeviceId};
 
@@ -101,7 +101,7 @@ impl Platform for Process {
     fn open_device<'a>(&'a self, addition: Addition<'a>) -> Done<'a, DeviceId> {
         let Addition { node, name, dir, device, disk, is_verified, progress, outdated } = addition;
         Box::pin(async move {
-            check_history(&self.storage, &disk).await?;
+            self.storage.check_history(&disk).await?;
             let add = || async {
                 let index = self.chassis.open_index(device).map_err(|error| IndexError::Unavailable(error.into()))?;
                 node.add_device_with(DeviceHandle { disk: Arc::clone(&disk), index }, is_verified, &progress).await
