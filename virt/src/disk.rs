@@ -28,7 +28,7 @@ const SOCKET_APPEARS_WITHIN: Duration = Duration::from_secs(2);
 pub async fn element(client: &Client, name: &str, target: &str, use_virtio: bool) -> Result<String, Error> {
     let status = client.status().await?;
     let volume = status.volume(name)?;
-    let access = access(client, name).await?;
+    let access = client.list_grants(name).await?;
     if use_virtio { virtio(&status, volume, &access, target).await } else { nbd(&status, volume, &access, target) }
 }
 
@@ -88,11 +88,6 @@ impl SectorSize {
 pub fn on_io_thread(element: String, thread: Option<u32>) -> String {
     let Some(thread) = thread else { return element };
     element.replacen("<driver name='qemu'", &format!("<driver name='qemu' iothread='{thread}'"), 1)
-}
-
-/// Who may open a volume.
-pub(crate) async fn access(client: &Client, name: &str) -> Result<VolumeAccess, Error> {
-    client.list_grants(name).await
 }
 
 /// How a guest reaches its volume, in rising order of preference.
@@ -222,9 +217,7 @@ pub(crate) async fn virtio(
     let dir = node_dir(status)?;
     let socket = virtio_socket(&dir, VolumeId(volume.id));
     let link = dir.join(VIRTIO_FOLDER).join(NAMES_FOLDER).join(&volume.name);
-    // A daemon of an older release creates no links.
-    let has_link = link.as_os_str().len() <= SOCKET_PATH_MAX && link.parent().is_some_and(Path::is_dir);
-    let path = if has_link { &link } else { &socket };
+    let path = if link.as_os_str().len() <= SOCKET_PATH_MAX { &link } else { &socket };
     wait_for_socket(path, &socket, &volume.name).await?;
     // Without `queues`, QEMU asks for one per vCPU, and does not start if the daemon offers fewer.
     Ok(format!(

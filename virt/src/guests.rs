@@ -245,12 +245,7 @@ fn or_both(scope: Scope, is_active: bool) -> Scope {
 }
 
 /// Adds a volume to a guest, as a disk. An empty `scope` means both for NBD, and the next start for vhost-user.
-pub async fn attach(client: &Client, domain: &str, name: &str, disk: NewDisk, scope: Scope) -> Result<Attached, Error> {
-    attach_with(client, domain, name, disk, SectorSize::default(), scope).await
-}
-
-/// Like [`attach`], with the sector size of an NBD disk.
-pub async fn attach_with(
+pub async fn attach(
     client: &Client,
     domain: &str,
     name: &str,
@@ -279,7 +274,7 @@ pub async fn attach_with(
     let target = target.ok_or_else(|| error(Invalid, "the guest has too many disks", ""))?;
     // libvirt 9.0 drops `<reconnect>` from a vhost-user disk that it hot-plugs, so that happens only on request.
     let scope = or_both(scope, !virtio && libvirt.state(domain).await?.is_active());
-    let access = disk::access(client, name).await?;
+    let access = client.list_grants(name).await?;
     let iothread = if virtio { None } else { io_thread(libvirt, domain, scope).await? };
     let xml = if virtio {
         require_shared_memory(libvirt, domain, scope).await?;

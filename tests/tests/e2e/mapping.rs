@@ -36,7 +36,7 @@ async fn map(source: Source, name: &str) -> Device {
             report.send_modify(|it| *it = connected.as_ref().map(|it| it.1.size).map_err(|it| it.1.message.clone()));
             connected.map(|(channel, _)| channel).map_err(|(obstacle, _)| obstacle)
         };
-        relay::run(&env, own, None, connect).await
+        relay::run(&env, &relay::Backlog::default(), own, None, connect).await
     });
     Device { kernel, connection }
 }

@@ -8,13 +8,13 @@ use crate::{host, io_error};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_api::ApiError;
-use xsan_env::Env;
 use xsan_env::process::Process;
+use xsan_env::{Env, Mutex};
 use xsan_types::ErrorKind;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -85,12 +85,8 @@ pub fn read_marker(name: &ExportName) -> Result<(), ApiError> {
 }
 
 impl Mapper {
-    fn status(&self) -> MutexGuard<'_, Status> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn update(&self, change: impl FnOnce(&mut Status)) {
-        let mut status = self.status();
+        let mut status = self.status.lock();
         let before = status.clone();
         change(&mut status);
         if *status != before {
@@ -111,7 +107,7 @@ impl Mapper {
 
     /// Returns the connection and the export's flags.
     async fn connect(self: Arc<Self>) -> Result<(Box<dyn Channel>, u16), Obstacle> {
-        let Status { state, mut processes, .. } = self.status().clone();
+        let Status { state, mut processes, .. } = self.status.lock().clone();
         let own = processes.pop();
         match state {
             State::Fenced => return Err(Obstacle::Fenced),
@@ -147,7 +143,7 @@ impl Mapper {
                     () = &mut stop => return Ok(()),
                     connected = self.connect_first() => connected,
                 };
-                let ((own, kernels), token) = (socket_pair()?, self.status().token);
+                let ((own, kernels), token) = (socket_pair()?, self.status.lock().token);
                 let device = Device::create(&self.name, token, &kernels, flags);
                 (device.map_err(io_error("cannot create the device"))?, own, Some(channel))
             }
@@ -161,7 +157,7 @@ impl Mapper {
                 let connected = Arc::clone(&this).connect();
                 async move { connected.await.map(|(channel, _)| channel) }
             };
-            let _ = ended.send(relay::run_with(&env, &this.backlog, kernel, first, connect).await);
+            let _ = ended.send(relay::run(&env, &this.backlog, kernel, first, connect).await);
         }));
         tokio::select! {
             biased;
@@ -212,7 +208,7 @@ impl Mapper {
             if let Some(size) = size.filter(|size| device.size() != Some(*size)) {
                 match self.resize(device, socket, size).await {
                     // The device is in use, so the relay must continue.
-                    Err(error) if self.status().is_ready => {
+                    Err(error) if self.status.lock().is_ready => {
                         tracing::warn!(volume = %self.name, error = error.message, "cannot resize the device; will retry");
                         self.env.sleep(RESIZE_AGAIN_AFTER).await;
                         continue;
@@ -220,7 +216,7 @@ impl Mapper {
                     outcome => outcome?,
                 }
             }
-            if size.is_some() && !self.status().is_ready {
+            if size.is_some() && !self.status.lock().is_ready {
                 host::wait_for_udev().await;
                 self.name.create_link(&device.path())?;
                 self.update(|status| status.is_ready = true);

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, DuplexStream, duplex, split,
 };
 use tokio::sync::{Notify, mpsc, oneshot};
-use xsan_env::Env;
+use xsan_env::{Env, Mutex, MutexGuard};
 use xsan_gateway::client::{Client, ClientError, Negotiation};
 use xsan_gateway::nbd::proto::{Errno, PAYLOAD_ALWAYS, SIMPLE_REPLY_MAGIC, Style, UnverifiedRequest, command};
 
@@ -63,21 +63,17 @@ struct Queue {
 
 /// The unanswered requests of a relay.
 #[derive(Default)]
-pub(crate) struct Backlog(Mutex<Queue>);
+pub struct Backlog(Mutex<Queue>);
 
 impl Backlog {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn is_empty(&self) -> bool {
-        self.queue().pending.is_empty()
+        self.0.lock().pending.is_empty()
     }
 
     /// Completes when the requests that are pending now are answered.
     pub(crate) async fn answered(&self, env: &Env) {
-        let next = self.queue().next;
-        while self.queue().pending.range(..next).next().is_some() {
+        let next = self.0.lock().next;
+        while self.0.lock().pending.range(..next).next().is_some() {
             env.sleep(RETRY_AFTER.0).await;
         }
     }
@@ -85,7 +81,7 @@ impl Backlog {
     /// Diverts the reply to the next read of [`MARKER`].
     pub(crate) fn hold_marker(&self) -> oneshot::Receiver<HeldReply> {
         let (sender, receiver) = oneshot::channel();
-        self.queue().marker = Some(sender);
+        self.0.lock().marker = Some(sender);
         receiver
     }
 }
@@ -116,21 +112,8 @@ struct Relay<'a> {
 ///
 /// The connections to the daemon are in the transmission phase, with simple replies. Without a `first` one, the device is assumed to
 /// have unflushed writes from an earlier relay.
+/// `backlog` starts empty, and lets the caller watch the requests.
 pub async fn run<S, F>(
-    env: &Env,
-    kernel: impl AsyncRead + AsyncWrite,
-    first: Option<S>,
-    connect: impl FnMut() -> F,
-) -> bool
-where
-    S: AsyncRead + AsyncWrite,
-    F: Future<Output = Result<S, Obstacle>>,
-{
-    run_with(env, &Backlog::default(), kernel, first, connect).await
-}
-
-/// As [`run`], with an empty `backlog` that the caller can watch.
-pub(crate) async fn run_with<S, F>(
     env: &Env,
     backlog: &Backlog,
     kernel: impl AsyncRead + AsyncWrite,
@@ -142,7 +125,7 @@ where
     F: Future<Output = Result<S, Obstacle>>,
 {
     let ((requests, to_kernel), (replies, answered)) = (split(kernel), mpsc::channel(REPLIES_MAX));
-    backlog.queue().changes = first.is_none().into();
+    backlog.0.lock().changes = first.is_none().into();
     let relay = Relay { env: env.clone(), backlog, arrived: Notify::new(), answered: Notify::new(), replies };
     let serve = async {
         if let Err(error) = relay.receive_requests(requests).await {
@@ -194,7 +177,7 @@ async fn read_payload(from: &mut (impl AsyncRead + Unpin), length: u64, buffer: 
 
 impl Relay<'_> {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.backlog.queue()
+        self.backlog.0.lock()
     }
 
     fn is_flushed(&self) -> bool {

@@ -121,10 +121,8 @@ async fn inquire(
 }
 
 fn identity_of(export: &Description) -> Result<&str, Failure> {
-    export.description.as_deref().filter(|text| text.starts_with("XSAN ")).ok_or_else(|| {
-        let message = "the server is not an XSAN daemon, or runs a release without mapped devices".to_owned();
-        refused(ErrorKind::Invalid, message, "upgrade the daemon, or restart it after an upgrade")
-    })
+    let foreign = || refused(ErrorKind::Invalid, "the server is not an XSAN daemon".to_owned(), "check its address");
+    export.description.as_deref().filter(|text| text.starts_with("XSAN ")).ok_or_else(foreign)
 }
 
 /// The identity of the volume or snapshot that has this name now.

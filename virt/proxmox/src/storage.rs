@@ -45,8 +45,10 @@ pub struct Storage {
     pub pool: Option<String>,
     /// Proxmox has the disk's guest on this host, so it cannot be running on another.
     pub is_guest_local: bool,
-    /// `None`, for the plugin of release 0.2.0: it owns all volumes with its prefix.
-    pub installation: Option<Installation>,
+    /// Proxmox has it on another host, from which it may migrate. Neither holds if its host is unknown.
+    pub is_guest_remote: bool,
+    /// Where it is configured.
+    pub installation: Installation,
 }
 
 /// The space of a storage, in bytes.
@@ -329,26 +331,8 @@ impl Storage {
         if done.before.is_empty() { Ok(()) } else { self.remove_snapshot(&volume, &done.before).await }
     }
 
-    /// Lets clients of this host open a disk. Unless its guest is local, Proxmox has it on another host, from which it may migrate.
+    /// Lets clients of this host open a disk.
     pub async fn activate(&self, disk: &Disk, snapshot: Option<&str>) -> Result<Activation, ApiError> {
-        self.activate_as(disk, snapshot, !self.is_guest_local).await
-    }
-
-    /// As [`Self::activate`], if it is not known which host has the guest. That permits no migration.
-    pub async fn activate_for_unknown_guest(
-        &self,
-        disk: &Disk,
-        snapshot: Option<&str>,
-    ) -> Result<Activation, ApiError> {
-        self.activate_as(disk, snapshot, false).await
-    }
-
-    async fn activate_as(
-        &self,
-        disk: &Disk,
-        snapshot: Option<&str>,
-        may_migrate: bool,
-    ) -> Result<Activation, ApiError> {
         let export = disk.export(&self.prefix, snapshot)?;
         // A host that cannot map the disk must not take it from another one.
         control::check_lvm(&export).await?;
@@ -358,11 +342,11 @@ impl Storage {
         }
         let volume = self.client.volume(export.volume()).await?;
         let fenced = self.fence(&volume).await?;
-        if may_migrate {
+        if self.is_guest_remote {
             self.client.stand_by(&volume.name).await?;
         } else if self.is_guest_local {
             // A local guest never displaces a client of a host that responds, whatever an earlier migration has left.
-            self.end_standby(&volume.name).await?;
+            self.client.end_standby(&volume.name).await?;
         }
         let mut unfenced = volume.disconnected_clients;
         unfenced
@@ -370,18 +354,12 @@ impl Storage {
         Ok(Activation { fenced, unfenced })
     }
 
-    /// Ends this host's permission to migrate a volume here.
-    async fn end_standby(&self, volume: &str) -> Result<(), ApiError> {
-        self.client.end_standby(volume).await?;
-        Ok(())
-    }
-
     /// Ends this host's use of a disk, and a migration to it that has failed or was cancelled.
     pub async fn deactivate(&self, disk: &Disk, snapshot: Option<&str>) -> Result<(), ApiError> {
         let export = disk.export(&self.prefix, snapshot)?;
         if !export.is_snapshot() && !self.is_foreign(export.volume()).await {
             // A guest must be able to stop while the daemon is down. Its next start here tries again.
-            self.env.timeout(STATUS_TIMEOUT, self.end_standby(export.volume())).await;
+            self.env.timeout(STATUS_TIMEOUT, self.client.end_standby(export.volume())).await;
         }
         self.unmap(disk, snapshot).await
     }

@@ -41,6 +41,30 @@ impl Piece {
         }
         data
     }
+
+    /// Writes its data, without waiting for the last replies.
+    pub(super) async fn send(&self, disk: &mut Disk, in_flight: &mut usize) -> Result<(), ClientError> {
+        for (offset, bytes) in self.data() {
+            wait(disk, in_flight, REQUESTS - 1).await?;
+            disk.send(disk.write_request(offset, bytes, 0)).await?;
+            *in_flight += 1;
+        }
+        Ok(())
+    }
+}
+
+/// Waits until at most `left` requests are in flight.
+pub(super) async fn wait(disk: &mut Disk, in_flight: &mut usize, left: usize) -> Result<(), ClientError> {
+    while *in_flight > left {
+        disk.wait_any().await?.1.succeeded()?;
+        *in_flight -= 1;
+    }
+    Ok(())
+}
+
+pub(super) async fn flush(disk: &mut Disk, in_flight: &mut usize) -> Result<(), ClientError> {
+    wait(disk, in_flight, 0).await?;
+    disk.flush().await
 }
 
 /// The end that failed, and how. Files fail like connections.

@@ -1,6 +1,6 @@
 //! A volume that is being filled. It is marked as incomplete until all its data is flushed (docs/design/ownership.md#incomplete-volumes).
 
-use super::copy::{Disk, Piece, REQUESTS};
+use super::copy::{Disk, Piece, REQUESTS, flush, wait};
 use super::room;
 use super::source::{WHOLE_DISK, mapped};
 use super::volume::{NewVolume, check_key, of_volume, open, settled, with_clients};
@@ -32,8 +32,8 @@ const UNDO_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Destination {
     client: Client,
     volume: VolumeInfo,
-    /// `None`: the cluster does not support the mark.
-    token: Option<u64>,
+    /// Identifies its mark.
+    token: u64,
     /// Whether the volume existed before.
     existing: bool,
     /// Whether all data is flushed. The mark may be gone then, so the volume is never cleaned up.
@@ -77,16 +77,14 @@ impl Destination {
             this.undo().await;
             return Err(error);
         }
-        if this.token.is_some() {
-            // If this fails, `write` tries again and reports the error.
-            this.disk = this.connect().await.ok();
-        }
+        // If this fails, `write` tries again and reports the error.
+        this.disk = this.connect().await.ok();
         Ok(this)
     }
 
     /// Continues with a volume that was created with the mark `token`. What it already holds is kept.
     pub async fn marked(client: &Client, name: &str, token: u64) -> Result<Self, Error> {
-        let this = Self { token: Some(token), ..retry(|| Self::of(client, name, token, true)).await? };
+        let this = retry(|| Self::of(client, name, token, true)).await?;
         check_key(client, &retry(|| this.look_up()).await?).await?;
         Ok(this)
     }
@@ -132,16 +130,13 @@ impl Destination {
             // Nothing was written, and the volume may belong to a guest.
             Err(error) => return this.finish().await.and(Err(error)),
         }
-        if this.token.is_some() {
-            let mark = MarkIncomplete { operation: operation.to_owned(), replaces: this.token, ..mark };
-            client.mark_incomplete(name, &mark).await?;
-        }
+        let mark = MarkIncomplete { operation: operation.to_owned(), replaces: Some(this.token), ..mark };
+        client.mark_incomplete(name, &mark).await?;
         Ok(this)
     }
 
     async fn of(client: &Client, name: &str, token: u64, existing: bool) -> Result<Self, Error> {
         let volume = client.volume(name).await?;
-        let token = volume.incomplete.as_ref().map(|_| token);
         Ok(Self { client: client.clone(), volume, token, existing, is_written: false, disk: None })
     }
 
@@ -157,22 +152,12 @@ impl Destination {
         if discards {
             return empty(disk).await.map_err(|cause| of_volume(&name, &cause));
         }
-        // Trimming less than a block changes nothing, but keeps other writers out even without a mark.
-        disk.command(command::TRIM, 0, 1, 0).await.map_err(|cause| of_volume(&name, &cause))?;
         check_empty(disk, &name).await
     }
 
     /// The volume, as it was last looked up.
     pub fn volume(&self) -> &VolumeInfo {
         &self.volume
-    }
-
-    /// A warning for the user if the volume could not be marked.
-    pub fn warning(&self) -> Option<String> {
-        let name = &self.volume.name;
-        self.token.is_none().then(|| {
-            format!("warning: volume {name} cannot be marked as incomplete until all hosts are upgraded; do not use it before this command has finished")
-        })
     }
 
     /// Writes all pieces and flushes them, unless they would fill the pool. The volume grows if data lies beyond its end.
@@ -208,7 +193,7 @@ impl Destination {
     }
 
     async fn reconnect_forever(&mut self) {
-        while self.token.is_some() {
+        loop {
             if let Some(disk) = &mut self.disk {
                 // No reply is due, so this ends only with the connection.
                 let _ = disk.wait_any().await;
@@ -245,11 +230,9 @@ impl Destination {
     /// Like [`Self::keep`], and removes the mark.
     pub async fn finish(&mut self) -> Result<(), Error> {
         self.keep();
-        if let Some(token) = self.token {
-            // Removing a mark that is gone succeeds, so this must not reach another volume of the same name.
-            retry(|| self.look_up()).await?;
-            retry(|| unmark(&self.client, &self.volume.name, token)).await?;
-        }
+        // Removing a mark that is gone succeeds, so this must not reach another volume of the same name.
+        retry(|| self.look_up()).await?;
+        retry(|| unmark(&self.client, &self.volume.name, self.token)).await?;
         self.disconnect().await;
         // The next command should not find this connection counted as a client.
         let _ = settled(&self.client, &self.volume.name).await;
@@ -282,10 +265,7 @@ impl Destination {
             found => drop(found?),
         }
         if !self.existing {
-            // Without a mark, a remaining client may be a guest.
-            let force = self.token.is_some();
-            while !force && settled(&self.client, name).await?.clients > 0 {}
-            let request = DeleteVolume { force, with_snapshots: false, now: true };
+            let request = DeleteVolume { force: true, with_snapshots: false, now: true };
             return self.client.delete_volume(name, &request).await.map(|_| "was deleted");
         }
         // Writes of the previous connection must not follow the discard.
@@ -293,9 +273,7 @@ impl Destination {
         let mut disk = self.connect().await?;
         empty(&mut disk).await.map_err(|cause| of_volume(name, &cause))?;
         disk.disconnect().await.map_err(|cause| of_volume(name, &cause))?;
-        if let Some(token) = self.token {
-            unmark(&self.client, name, token).await?;
-        }
+        unmark(&self.client, name, self.token).await?;
         Ok("was emptied again")
     }
 
@@ -304,7 +282,7 @@ impl Destination {
         let name = &self.volume.name;
         let volume = self.client.volume(name).await?;
         let token = volume.incomplete.as_ref().map(|mark| mark.token);
-        if volume.id != self.volume.id || token != self.token || volume.size < self.volume.size {
+        if volume.id != self.volume.id || token != Some(self.token) || volume.size < self.volume.size {
             let text = format!("volume {name} was replaced, shrunk, accepted or taken over by another command");
             return Err(error(NotFound, text, &format!("see `{}`", command!("volume stat {}", name))));
         }
@@ -313,8 +291,7 @@ impl Destination {
 
     async fn connect(&self) -> Result<Disk, Error> {
         let volume = self.look_up().await?;
-        let token = self.token.map(|token| format!("{TOKEN_SEPARATOR}{token}")).unwrap_or_default();
-        open(&volume, &format!("{}{token}", volume.name)).await
+        open(&volume, &format!("{}{TOKEN_SEPARATOR}{}", volume.name, self.token)).await
     }
 
     async fn disconnect(&mut self) {
@@ -405,11 +382,7 @@ async fn write_pieces(
                 unflushed.pieces.drain(..sent);
                 return Ok(Some(end));
             }
-            for (offset, bytes) in piece.data() {
-                wait(disk, &mut in_flight, REQUESTS - 1).await?;
-                disk.send(disk.write_request(offset, bytes, 0)).await?;
-                in_flight += 1;
-            }
+            piece.send(disk, &mut in_flight).await?;
             sent += 1;
         }
         if unflushed.bytes >= UNFLUSHED_BYTES_MAX {
@@ -434,18 +407,4 @@ async fn write_pieces(
             None => return flush(disk, &mut in_flight).await.map(|()| None),
         }
     }
-}
-
-/// Waits until at most `left` requests are in flight.
-async fn wait(disk: &mut Disk, in_flight: &mut usize, left: usize) -> Result<(), ClientError> {
-    while *in_flight > left {
-        disk.wait_any().await?.1.succeeded()?;
-        *in_flight -= 1;
-    }
-    Ok(())
-}
-
-async fn flush(disk: &mut Disk, in_flight: &mut usize) -> Result<(), ClientError> {
-    wait(disk, in_flight, 0).await?;
-    disk.flush().await
 }

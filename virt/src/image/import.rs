@@ -231,7 +231,6 @@ impl Job {
             }
         });
         let observer = &self.observer;
-        destination.warning().into_iter().for_each(|warning| observer(Event::Note(warning)));
         let (total, grows) = (bytes_in(&ranges), fixed.is_none() && options.new.is_some());
         let (source, is_stream) = match source {
             None => return Ok(()),

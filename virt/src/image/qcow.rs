@@ -3,7 +3,7 @@
 //! `qemu-img map` omits their offsets, and QEMU reads one that is cut short as if zeroes followed, which often decompresses
 //! without an error.
 
-use super::format::Format;
+use super::format::{Format, big};
 use super::part::Part;
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ const QCOW2_OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
 pub(super) fn compressed_end(image: &Part, format: Format) -> Option<u64> {
     let read = |offset: u64, length: u64| image.slice(offset, length)?.head(length).ok();
     let header = read(0, 80)?;
-    let field = |at: usize, length: usize| number(&header[at..at + length]);
+    let field = |at: usize, length: usize| big(&header, at, length).unwrap_or(0);
     let is_qcow2 = format == Format::Qcow2;
     let bits = Some(if is_qcow2 { field(20, 4) } else { field(32, 1) }).filter(|bits| (9..=21).contains(bits))?;
     let (l1_entries, l2_bytes, mask) = match format {
@@ -27,8 +27,13 @@ pub(super) fn compressed_end(image: &Part, format: Format) -> Option<u64> {
     };
     let has_subclusters = is_qcow2 && field(4, 4) >= 3 && field(72, 8) & 16 != 0;
     let l1 = read(field(40, 8), l1_entries.saturating_mul(8).min(L1_BYTES_MAX))?;
-    let tables: BTreeSet<u64> =
-        l1.as_chunks::<8>().0.iter().map(|entry| number(entry) & mask).filter(|offset| *offset != 0).collect();
+    let tables: BTreeSet<u64> = l1
+        .as_chunks::<8>()
+        .0
+        .iter()
+        .map(|entry| u64::from_be_bytes(*entry) & mask)
+        .filter(|offset| *offset != 0)
+        .collect();
     let end = |entry: u64| {
         let low = |value: u64, count: u64| value & ((1 << count) - 1);
         match is_qcow2 {
@@ -40,11 +45,7 @@ pub(super) fn compressed_end(image: &Part, format: Format) -> Option<u64> {
     };
     let end_of_table = |offset: u64| {
         let table = read(offset, l2_bytes)?;
-        table.chunks_exact(if has_subclusters { 16 } else { 8 }).filter_map(|entry| end(number(&entry[..8]))).max()
+        table.chunks_exact(if has_subclusters { 16 } else { 8 }).filter_map(|entry| end(big(entry, 0, 8)?)).max()
     };
     tables.into_iter().filter_map(end_of_table).max()
-}
-
-fn number(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
 }

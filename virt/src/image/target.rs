@@ -1,6 +1,6 @@
 //! Writes the data of a volume to an empty image.
 
-use super::copy::{Disk, PIECE_BYTES, Piece, REQUESTS, blocking, cut};
+use super::copy::{Disk, PIECE_BYTES, Piece, blocking, cut, flush};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
@@ -29,21 +29,11 @@ impl Target {
 }
 
 async fn write_disk(mut disk: Disk, mut pieces: Receiver<Piece>) -> Result<(), ClientError> {
-    let mut asked = 0;
+    let mut in_flight = 0;
     while let Some(piece) = pieces.recv().await {
-        for (offset, bytes) in piece.data() {
-            if asked == REQUESTS {
-                disk.wait_any().await?.1.succeeded()?;
-                asked -= 1;
-            }
-            disk.send(disk.write_request(offset, bytes, 0)).await?;
-            asked += 1;
-        }
+        piece.send(&mut disk, &mut in_flight).await?;
     }
-    for _ in 0..asked {
-        disk.wait_any().await?.1.succeeded()?;
-    }
-    disk.flush().await?;
+    flush(&mut disk, &mut in_flight).await?;
     disk.disconnect().await
 }
 

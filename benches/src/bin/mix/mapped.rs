@@ -36,7 +36,7 @@ impl Device {
         runtime.spawn(async move {
             let connect =
                 || async { server::connect(&env, &name, &mapping, &[]).await.map(|it| it.0).map_err(|it| it.0) };
-            relay::run(&env, requests, None, connect).await
+            relay::run(&env, &relay::Backlog::default(), requests, None, connect).await
         });
         let mut device = Self { kernel, image, runtime };
         device.verify()?;

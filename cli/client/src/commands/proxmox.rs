@@ -13,12 +13,12 @@ pub struct ProxmoxArgs {
     /// Prefix of the storage's volumes.
     #[arg(long)]
     prefix: String,
-    /// ID of the storage. Without it, all volumes with the prefix count as its own.
-    #[arg(long, requires = "config_dir")]
-    storage: Option<String>,
+    /// ID of the storage.
+    #[arg(long)]
+    storage: String,
     /// Proxmox's cluster file system.
-    #[arg(long, requires = "storage")]
-    config_dir: Option<PathBuf>,
+    #[arg(long)]
+    config_dir: PathBuf,
     /// Pool for new disks.
     #[arg(long)]
     pool: Option<String>,
@@ -146,13 +146,14 @@ enum Operation {
 /// The result is JSON in both output formats, because only the plugin reads it.
 pub async fn run(client: Client, args: ProxmoxArgs) -> Result<(), Failure> {
     let ProxmoxArgs { prefix, storage, config_dir, pool, local_guest, unknown_guest, operation } = args;
-    let installation = config_dir.zip(storage).map(|(dir, storage)| Installation { dir, storage });
+    let installation = Installation { dir: config_dir, storage };
+    let (is_guest_local, is_guest_remote) = (local_guest, !local_guest && !unknown_guest);
     // Confirming the metadata takes seconds without quorum, and the status reports that itself.
     let is_status = matches!(operation, Operation::Status { .. });
     let client = if is_status { client } else { client.on_stale_response(crate::stale::note) };
     let dir = super::mapping::node_directory(&client)?;
     let storage =
-        Storage { env: OsRuntime::current(), client, dir, prefix, pool, is_guest_local: local_guest, installation };
+        Storage { env: OsRuntime::current(), client, dir, prefix, pool, is_guest_local, is_guest_remote, installation };
     let (named, done) = (|disk: Disk| json!({ "name": disk.to_string() }), |()| json!({}));
     let result: Value = match operation {
         Operation::Check => done(storage.check().await?),
@@ -171,9 +172,6 @@ pub async fn run(client: Client, args: ProxmoxArgs) -> Result<(), Failure> {
         Operation::Snapshot(it) => done(storage.snapshot(&it.disk, &it.snapshot).await?),
         Operation::Rollback(it) => done(storage.roll_back(&it.disk, &it.snapshot).await?),
         Operation::DeleteSnapshot(it) => done(storage.delete_snapshot(&it.disk, &it.snapshot).await?),
-        Operation::Activate(it) if unknown_guest => {
-            json!(storage.activate_for_unknown_guest(&it.disk, it.snapshot.as_deref()).await?)
-        }
         Operation::Activate(it) => json!(storage.activate(&it.disk, it.snapshot.as_deref()).await?),
         Operation::Path(it) => json!({ "path": storage.path(&it.disk, it.snapshot.as_deref())? }),
         Operation::Map(it) => json!({ "path": storage.map(&it.disk, it.snapshot.as_deref()).await? }),

@@ -55,7 +55,7 @@ impl Device {
         let (kernel, requests) = relay::kernel_substitute().await.expect("a pipe");
         let (env, host) = (fleet.env.clone(), Arc::clone(&home));
         drop(fleet.env.spawn("mapper", async move {
-            relay::run(&env, requests, None, || connect(&host, pid)).await;
+            relay::run(&env, &relay::Backlog::default(), requests, None, || connect(&host, pid)).await;
         }));
         let (dice, stamps) = (Dice::new(fleet.env.random()), vec![0; PIECES as usize]);
         Self { fleet: Arc::clone(fleet), home, kernel, dice, stamps }

@@ -22,7 +22,8 @@ fn start() -> (Rig, DuplexStream) {
         let offered = Arc::clone(&offered);
         async move { offered.lock().await.recv().await.unwrap_or(Err(Obstacle::Unreachable)) }
     };
-    let relay = tokio::spawn(async move { run(&OsRuntime::current(), own, Some(first), connect).await });
+    let relay =
+        tokio::spawn(async move { run(&OsRuntime::current(), &Backlog::default(), own, Some(first), connect).await });
     (Rig { kernel, connections, attempts, relay }, daemon)
 }
 

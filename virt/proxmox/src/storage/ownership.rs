@@ -2,7 +2,6 @@
 
 use super::{STATUS_TIMEOUT, Storage};
 use crate::names::{Disk, OWNER_LABEL as LABEL, invalid};
-use crate::os::Installation;
 use std::collections::BTreeSet;
 use xsan_api::{ApiError, ChangeLabels, Labels, VolumeSummary, command};
 use xsan_env::quote;
@@ -15,7 +14,6 @@ impl Storage {
     /// Checks a new storage, and gives it a new owner ID, or the `former` one of a storage whose disks it takes over.
     pub async fn add(&self, former: Option<String>) -> Result<(), ApiError> {
         self.check().await?;
-        let Some(installation) = &self.installation else { return Ok(()) };
         let volumes = self.with_prefix().await?;
         let owned: Vec<_> = volumes.iter().filter_map(|(_, it)| Some((&it.name, owner_of(it)?))).collect();
         if let Some((name, owner)) = owned.first()
@@ -27,7 +25,7 @@ impl Storage {
             );
             return Err(invalid(format!("the volume {name} belongs to another storage with this prefix"), &advice));
         }
-        installation.set_owner(&former.unwrap_or_else(|| self.new_owner()), true)
+        self.installation.set_owner(&former.unwrap_or_else(|| self.new_owner()), true)
     }
 
     fn new_owner(&self) -> String {
@@ -35,12 +33,12 @@ impl Storage {
     }
 
     /// A storage that an older release has added gets its ID here.
-    fn owner(&self, installation: &Installation) -> Result<String, ApiError> {
-        if installation.owner()?.is_none() {
-            installation.set_owner(&self.new_owner(), false)?;
+    fn owner(&self) -> Result<String, ApiError> {
+        if self.installation.owner()?.is_none() {
+            self.installation.set_owner(&self.new_owner(), false)?;
         }
-        let empty = || format!("{} is empty", installation.owner_file().display());
-        installation.owner()?.ok_or_else(|| invalid(empty(), "try again; if it stays empty, delete it"))
+        let empty = || format!("{} is empty", self.installation.owner_file().display());
+        self.installation.owner()?.ok_or_else(|| invalid(empty(), "try again; if it stays empty, delete it"))
     }
 
     async fn with_prefix(&self) -> Result<Vec<(Disk, VolumeSummary)>, ApiError> {
@@ -48,45 +46,34 @@ impl Storage {
         Ok(volumes.into_iter().filter_map(|it| Some((Disk::of_volume(&self.prefix, &it.name)?, it))).collect())
     }
 
-    async fn summary(&self, volume: &str) -> Result<VolumeSummary, ApiError> {
-        Ok(self.client.show_volume(volume).await?)
-    }
-
     /// The labels of a new volume.
     pub(super) fn labels(&self) -> Result<Labels, ApiError> {
-        let mut labels = Labels::default();
-        if let Some(installation) = &self.installation {
-            labels.labels.insert(LABEL.to_owned(), self.owner(installation)?);
-        }
-        Ok(labels)
+        Ok(Labels { labels: [(LABEL.to_owned(), self.owner()?)].into(), ..Labels::default() })
     }
 
     /// The names of its volumes.
     pub(super) async fn owned(&self) -> Result<BTreeSet<String>, ApiError> {
         let mut volumes = self.with_prefix().await?;
-        if let Some(installation) = &self.installation {
-            let are_labeled = volumes.iter().all(|(_, volume)| owner_of(volume).is_some());
-            let configured = if are_labeled { BTreeSet::new() } else { installation.configured_disks()? };
-            let own = installation.owner()?;
-            volumes.retain(|(disk, volume)| match owner_of(volume) {
-                None => configured.contains(&disk.name()),
-                owner => owner == own.as_ref(),
-            });
-        }
+        let are_labeled = volumes.iter().all(|(_, volume)| owner_of(volume).is_some());
+        let configured = if are_labeled { BTreeSet::new() } else { self.installation.configured_disks()? };
+        let own = self.installation.owner()?;
+        volumes.retain(|(disk, volume)| match owner_of(volume) {
+            None => configured.contains(&disk.name()),
+            owner => owner == own.as_ref(),
+        });
         Ok(volumes.into_iter().map(|(_, volume)| volume.name).collect())
     }
 
     /// Fails unless the storage owns the disk. Returns whether its volume still needs the label.
     pub(super) async fn check_owner(&self, disk: &Disk) -> Result<bool, ApiError> {
-        let Some(installation) = &self.installation else { return Ok(false) };
         let name = disk.volume(&self.prefix)?;
-        let reason = match owner_of(&self.summary(&name).await?) {
-            Some(owner) if Some(owner) == installation.owner()?.as_ref() => return Ok(false),
+        let reason = match owner_of(&self.client.show_volume(&name).await?) {
+            Some(owner) if Some(owner) == self.installation.owner()?.as_ref() => return Ok(false),
             Some(_) => "belongs to another storage",
-            None if installation.configured_disks()?.contains(&disk.name()) => return Ok(true),
+            None if self.installation.configured_disks()?.contains(&disk.name()) => return Ok(true),
             None => "has no owner, and no guest here has it",
         };
-        let own = self.owner(installation)?;
+        let own = self.owner()?;
         let advice = format!(
             "if no other storage uses it, take it over with `{}`",
             command!("volume label {} {}={}", name, LABEL, own)
@@ -110,8 +97,10 @@ impl Storage {
 
     /// Whether a volume is known to have another owner. An unused device must be removable while the daemon is down.
     pub(super) async fn is_foreign(&self, volume: &str) -> bool {
-        let Some(Ok(own)) = self.installation.as_ref().map(Installation::owner) else { return false };
-        let Some(Ok(volume)) = self.env.timeout(STATUS_TIMEOUT, self.summary(volume)).await else { return false };
+        let Ok(own) = self.installation.owner() else { return false };
+        let Some(Ok(volume)) = self.env.timeout(STATUS_TIMEOUT, self.client.show_volume(volume)).await else {
+            return false;
+        };
         owner_of(&volume).is_some_and(|owner| Some(owner) != own.as_ref())
     }
 }

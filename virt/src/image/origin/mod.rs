@@ -8,11 +8,10 @@ use self::files::{Files, Opened};
 use futures::future::join_all;
 use futures::future::try_join_all;
 use std::ops::Range;
-use std::sync::Mutex;
 use std::time::Duration;
 use xsan_api::SourceFault::{Changed, Damaged, Unreachable, Unusable};
 use xsan_api::{ApiError, SourceError, SourceIdentity, SourceLocation};
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex};
 use xsan_types::{BLOCK_BYTES, ErrorKind, crc32c};
 
 /// The blocks whose checksums identify the content.
@@ -154,12 +153,8 @@ impl Origin {
     async fn confirm<T>(&self, result: Result<T, SourceError>) -> Result<T, SourceError> {
         self.files.check(&self.env).await?;
         let (value, now) = (result?, self.env.now());
-        let is_due = self.checked_at.lock().is_ok_and(|mut at| {
-            let is_due = now.since(*at) >= CHECK_EVERY;
-            *at = if is_due { now } else { *at };
-            is_due
-        });
-        if is_due {
+        if now.since(*self.checked_at.lock()) >= CHECK_EVERY {
+            *self.checked_at.lock() = now;
             self.check().await?;
         }
         Ok(value)
