@@ -39,6 +39,40 @@ impl fmt::Display for Severity {
     }
 }
 
+/// A kind of object that problems can concern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ObjectKind {
+    /// A node, by name.
+    Node,
+    /// A device, by ID.
+    Device,
+    /// A pool, by name.
+    Pool,
+    /// A volume that is not in the trash, by name.
+    Volume,
+}
+
+impl ObjectKind {
+    /// All kinds.
+    pub const ALL: [Self; 4] = [Self::Node, Self::Device, Self::Pool, Self::Volume];
+
+    /// Its name in text.
+    pub fn in_text(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Device => "device",
+            Self::Pool => "pool",
+            Self::Volume => "volume",
+        }
+    }
+
+    /// The kind with whose name a health code begins, as in `NODE_DOWN`.
+    pub(crate) fn of_code(code: &str) -> Option<Self> {
+        let (prefix, _) = code.split_once('_')?;
+        Self::ALL.into_iter().find(|kind| prefix.eq_ignore_ascii_case(kind.in_text()))
+    }
+}
+
 /// The part that a problem has in an incident (docs/design/notifications.md#incidents).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
@@ -54,8 +88,10 @@ pub(crate) enum Role {
 pub struct Description {
     /// What has happened.
     pub meaning: &'static str,
-    /// The severities with which it is reported.
+    /// The severities with which it is reported, the usual one first.
     pub severities: &'static [Severity],
+    /// The kind of object that its subject names, unless the code begins with that kind.
+    pub(crate) subject: Option<ObjectKind>,
     /// What the administrator should do.
     pub action: &'static str,
     /// The page of the manual, relative to docs/.
@@ -73,6 +109,7 @@ impl Description {
     pub(crate) const UNKNOWN: Self = Self {
         meaning: "",
         severities: &[],
+        subject: None,
         action: "",
         page: "",
         stalls: false,

@@ -2,6 +2,7 @@
 //!
 //! Of two problems with the same severity, the one whose label stands first is the worse. Codes without a label rank last.
 
+use crate::health::ObjectKind::{Node, Pool, Volume};
 use crate::health::Role::{CauseOf, ConsequenceOf, MayFollow};
 use crate::health::Severity::{Error, Info, Notice, Warning};
 use crate::health::{BACKUPS, DISKS, OUTAGE, REPLICATION, SPACE, health_codes};
@@ -58,6 +59,7 @@ health_codes! {
     /// A volume uses at least 95 % of its quota. This is an error once writes of new data are rejected.
     QUOTA_REACHED {
         severities: &[Warning, Error],
+        subject: Some(Volume),
         action: "Run fstrim in the guest, or run `xsan volume set NAME --quota SIZE`.",
         page: "operate/capacity.md",
         label: Some("quota reached"),
@@ -85,6 +87,7 @@ health_codes! {
     /// Writes are blocked because a pool has no space for the extra copies that protect its data during an outage.
     WRITES_WAIT_FOR_REDUNDANCY {
         severities: &[Error],
+        subject: Some(Pool),
         action: "Bring offline hosts and disks back, add devices, delete data, or give up what will not return.",
         page: "recover/outage-writes.md",
         label: Some("writes blocked"),
@@ -211,6 +214,7 @@ health_codes! {
     /// failures than its scheme.
     FAILURE_DOMAIN_SHARED {
         severities: &[Warning],
+        subject: Some(Pool),
         action: "Wait for the rebalance. If too few failure domains have disks, add a disk to another one.",
         page: "recover/disk.md",
         label: Some("degraded"),
@@ -235,6 +239,7 @@ health_codes! {
     /// A pool is at least 85 % full. The space of a rebuild reserve does not count as free.
     NEARFULL {
         severities: &[Warning],
+        subject: Some(Pool),
         action: "Add devices, delete volumes or snapshots, empty the trash, or run fstrim in the guests.",
         page: "operate/capacity.md",
         label: Some("nearly full"),
@@ -252,6 +257,7 @@ health_codes! {
     /// reservation may fail.
     SPACE_OVERBOOKED {
         severities: &[Warning],
+        subject: Some(Pool),
         action: "Add devices, delete data, or lower reservations.",
         page: "operate/capacity.md",
         label: Some("overbooked"),
@@ -260,6 +266,7 @@ health_codes! {
     /// rebuild reserve.
     REBUILD_SPACE_LOW {
         severities: &[Info, Warning],
+        subject: Some(Pool),
         action: "Bring offline hosts back, add hosts or devices, or delete data.",
         page: "operate/capacity.md",
         label: Some("no space for a rebuild"),
@@ -275,6 +282,7 @@ health_codes! {
     /// Hosts cannot use the bucket of a pool. Uploads have stopped, or reads of cold data are blocked.
     TIER_SILENT {
         severities: &[Warning],
+        subject: Some(Pool),
         action: "Check that the hosts can reach the bucket and write to it, and that it has free space.",
         page: "use/cold-data.md",
         label: Some("cold tier failing"),
@@ -329,6 +337,7 @@ health_codes! {
     /// No node can configure the service address of a volume, or the address does not work on the node that has it.
     ADDRESS_FAULT {
         severities: &[Warning],
+        subject: Some(Volume),
         action: "Check the daemon's privileges, the network interface for that subnet, and that the nodes are up.",
         page: "use/failover.md",
         may_block: true,
@@ -396,6 +405,7 @@ health_codes! {
     /// days.
     CERTIFICATE_EXPIRING {
         severities: &[Warning],
+        subject: Some(Node),
         action: "Replace the files. No restart is needed.",
         page: "operate/remote-administration.md",
     }
@@ -403,6 +413,7 @@ health_codes! {
     /// and volumes are not affected.
     CERTIFICATE_INVALID {
         severities: &[Warning],
+        subject: Some(Node),
         action: "Correct or replace the files. No restart is needed.",
         page: "operate/remote-administration.md",
     }
@@ -416,6 +427,7 @@ health_codes! {
     /// It is refused, or gets I/O errors.
     CLIENT_FENCED {
         severities: &[Warning],
+        subject: Some(Volume),
         action: "Stop the old guest or device. To admit its address or certificate again, run the `xsan volume \
              unfence` command that the problem names.",
         page: "reference/volumes.md",
@@ -425,6 +437,7 @@ health_codes! {
     /// guest, its I/O waits or fails.
     CLIENT_REFUSED {
         severities: &[Warning],
+        subject: Some(Volume),
         action: "If the machine should have the volume, run the `xsan grant add` command that the problem shows.",
         page: "use/access.md",
         may_block: true,
@@ -433,6 +446,7 @@ health_codes! {
     /// majority of the clocks.
     CLOCK_SKEW {
         severities: &[Warning],
+        subject: Some(Node),
         action: "Check the time on that host with `timedatectl`, and synchronize all hosts with NTP.",
         page: "operate/clocks.md",
     }
@@ -506,6 +520,7 @@ health_codes! {
     /// A journal is not on the journal class of its pool, so writes may be slow.
     JOURNAL_MISPLACED {
         severities: &[Info],
+        subject: Some(Pool),
         action: "Free space on that class, or bring its disks back.",
         page: "use/device-classes.md",
         role: MayFollow(&[OUTAGE]),
@@ -526,6 +541,7 @@ health_codes! {
     /// system disks are lost.
     METADATA_COPY_STALE {
         severities: &[Warning],
+        subject: Some(Node),
         action: "Free space on the device, or on the file system that holds it.",
         page: "operate/capacity.md",
         role: MayFollow(&[OUTAGE, SPACE]),
@@ -612,6 +628,7 @@ health_codes! {
     /// The metadata replica of a node is damaged or missing.
     REPLICA_DAMAGED {
         severities: &[Warning],
+        subject: Some(Node),
         action: "Start the other hosts. The node repairs its replica as soon as they have quorum.",
         page: "recover/metadata-replica.md",
     }
@@ -632,6 +649,7 @@ health_codes! {
     /// files have changed.
     RESTART_BLOCKED {
         severities: &[Warning],
+        subject: Some(Node),
         action: "Correct what the message names before you stop the node.",
         page: "operate/daemon.md",
     }
@@ -672,6 +690,7 @@ health_codes! {
     /// A scheduled snapshot is overdue.
     SNAPSHOT_LATE {
         severities: &[Warning],
+        subject: Some(Volume),
         action: "Check the log of the node that serves the volume. The usual causes are a full pool and offline \
              hosts.",
         page: "use/snapshots.md",
@@ -679,18 +698,21 @@ health_codes! {
     /// A node cannot write its metadata replica, so it does not vote, and its daemon cannot restart.
     SYSTEM_DISK_FAILED {
         severities: &[Error],
+        subject: Some(Node),
         action: "Repair the system disk or its file system. The node resumes automatically.",
         page: "recover/metadata-replica.md",
     }
     /// The file system of a node's directory is full. This is an error once its metadata replica has stopped.
     SYSTEM_DISK_FULL {
         severities: &[Warning, Error],
+        subject: Some(Node),
         action: "Free space on that file system. Do not delete anything in the node's directory.",
         page: "recover/metadata-replica.md",
     }
     /// The file system of a node's directory has less than 10 % and less than 2 GiB free.
     SYSTEM_DISK_LOW {
         severities: &[Warning],
+        subject: Some(Node),
         action: "Free space on that file system. Do not delete anything in the node's directory.",
         page: "recover/metadata-replica.md",
     }
@@ -698,6 +720,7 @@ health_codes! {
     /// cold data is recalled.
     TIER_UNSHARED {
         severities: &[Warning],
+        subject: Some(Pool),
         action: "Mount the same share, or configure the same S3 server, on every host. Keep the data of the hosts that \
              can read it until it is recalled.",
         page: "use/cold-data.md",
@@ -706,6 +729,7 @@ health_codes! {
     /// while a running guest was disconnected.
     TWO_WRITERS {
         severities: &[Warning],
+        subject: Some(Volume),
         action: "Let the live migration finish, or stop the second guest. Power off a guest whose disk was changed. \
              For a cluster file system, run `xsan volume set-shared NAME`.",
         page: "use/failover.md",
@@ -745,6 +769,7 @@ health_codes! {
     /// The witness is too small for the open volumes, or shares a failure domain with a host.
     WITNESS_INSUFFICIENT {
         severities: &[Warning],
+        subject: Some(Node),
         action: "Add a disk to it, or join a witness elsewhere.",
         page: "install/witness.md",
     }
@@ -758,6 +783,7 @@ health_codes! {
     /// At the measured speed of the link to the witness, guests may pause for more than 10 s if a host fails.
     WITNESS_LINK_SLOW {
         severities: &[Warning],
+        subject: Some(Node),
         action: "Give the witness a faster link. Run `xsan node maintenance` before planned stops.",
         page: "install/witness.md",
     }
@@ -765,6 +791,7 @@ health_codes! {
     /// or none.
     WRITES_UNPROTECTED {
         severities: &[Error],
+        subject: Some(Pool),
         action: "Bring offline hosts and disks back, or add devices.",
         page: "recover/outage-writes.md",
         role: ConsequenceOf(OUTAGE),

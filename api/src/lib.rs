@@ -62,7 +62,7 @@ pub use command_line::CommandLine;
 pub use counters::*;
 pub use error::*;
 pub use events::*;
-pub use health::Severity;
+pub use health::{ObjectKind, Severity};
 pub use health_table::HealthCode;
 pub use incomplete::*;
 pub use jobs::*;

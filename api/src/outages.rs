@@ -56,7 +56,7 @@ impl ShutdownReport {
             lines.push(format!("  {} {result}", node.name));
         }
         if !self.open_volumes.is_empty() {
-            let volumes = crate::text::names(&self.open_volumes.iter().map(String::as_str).collect::<Vec<_>>());
+            let volumes = crate::text::names(&self.open_volumes);
             lines.push(format!("not handed over, and recovered from the journal when next opened: {volumes}"));
         }
         if !self.is_in_maintenance {

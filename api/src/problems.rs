@@ -1,44 +1,11 @@
 //! The problems that `xsan health` reports, the objects that they concern, and the conditions that follow from them
 //! (docs/design/management.md#problems-and-conditions).
 
-use crate::{HealthCode, Severity};
+use crate::{HealthCode, ObjectKind, Severity};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
-
-/// A kind of object that problems can concern.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ObjectKind {
-    /// A node, by name.
-    Node,
-    /// A device, by ID.
-    Device,
-    /// A pool, by name.
-    Pool,
-    /// A volume that is not in the trash, by name.
-    Volume,
-}
-
-impl ObjectKind {
-    /// All kinds.
-    pub const ALL: [Self; 4] = [Self::Node, Self::Device, Self::Pool, Self::Volume];
-
-    /// Its name in text.
-    pub fn in_text(self) -> &'static str {
-        match self {
-            Self::Node => "node",
-            Self::Device => "device",
-            Self::Pool => "pool",
-            Self::Volume => "volume",
-        }
-    }
-
-    /// The kind with whose name a health code begins, as in `NODE_DOWN`.
-    fn of_code(code: &HealthCode) -> Option<Self> {
-        let (prefix, _) = code.as_str().split_once('_')?;
-        Self::ALL.into_iter().find(|kind| prefix.eq_ignore_ascii_case(kind.in_text()))
-    }
-}
+use std::fmt::Display;
 
 /// The objects that a problem concerns.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -55,15 +22,6 @@ pub struct ProblemObjects {
 }
 
 impl ProblemObjects {
-    /// The subject of a code that begins with the kind of an object. The subject of a device's problem is its node.
-    fn implied_by(code: &HealthCode, subject: &str) -> Self {
-        let mut objects = Self::default();
-        if let Some(kind) = ObjectKind::of_code(code) {
-            objects.set(if kind == ObjectKind::Device { ObjectKind::Node } else { kind }, [subject]);
-        }
-        objects
-    }
-
     /// Those of one kind.
     pub fn of(&self, kind: ObjectKind) -> &[String] {
         match kind {
@@ -75,7 +33,7 @@ impl ProblemObjects {
     }
 
     /// Replaces those of one kind.
-    pub fn set(&mut self, kind: ObjectKind, names: impl IntoIterator<Item = impl ToString>) -> &mut Self {
+    pub fn set(&mut self, kind: ObjectKind, names: impl IntoIterator<Item = impl ToString>) {
         let list = match kind {
             ObjectKind::Node => &mut self.nodes,
             ObjectKind::Device => &mut self.devices,
@@ -85,7 +43,6 @@ impl ProblemObjects {
         *list = names.into_iter().map(|name| name.to_string()).collect();
         list.sort_unstable();
         list.dedup();
-        self
     }
 }
 
@@ -157,20 +114,35 @@ pub struct Problem {
     pub job: Option<String>,
 }
 
+impl HealthCode {
+    /// A problem with this code and its first severity. It concerns its subject if the code says what kind of object that is;
+    /// [`Problem::about`] names other objects.
+    pub fn problem(self, subject: impl Display, message: impl Into<String>, advice: impl Into<Advice>) -> Problem {
+        let (description, mut objects, advice) = (self.description(), ProblemObjects::default(), advice.into());
+        match description.subject.or_else(|| ObjectKind::of_code(self.as_str())) {
+            // The subject of a device's problem is its node.
+            Some(ObjectKind::Device) => objects.set(ObjectKind::Node, [&subject]),
+            Some(kind) => objects.set(kind, [&subject]),
+            None => {}
+        }
+        Problem {
+            code: self,
+            severity: description.severities.first().copied().unwrap_or(Severity::Error),
+            subject: subject.to_string(),
+            message: message.into(),
+            advice: advice.text,
+            next_step: advice.first_step,
+            objects,
+            unconfirmed: false,
+            job: None,
+        }
+    }
+}
+
 impl Problem {
-    /// A problem with this code and severity. If the code begins with `NODE_`, `POOL_` or `VOLUME_`, it concerns the object that
-    /// `subject` names, and with `DEVICE_`, that node. [`Problem::about`] names other objects.
-    pub fn new(
-        code: HealthCode,
-        severity: Severity,
-        subject: &str,
-        message: String,
-        advice: impl Into<Advice>,
-    ) -> Self {
-        let objects = ProblemObjects::implied_by(&code, subject);
-        let subject = subject.to_owned();
-        let (Advice { text: advice, first_step: next_step }, (unconfirmed, job)) = (advice.into(), Default::default());
-        Self { code, severity, subject, message, advice, next_step, objects, unconfirmed, job }
+    /// As [`HealthCode::problem`], for a code with several severities.
+    pub fn new(code: HealthCode, severity: Severity, name: &str, message: String, advice: impl Into<Advice>) -> Self {
+        Self { severity, ..code.problem(name, message, advice) }
     }
 
     /// Replaces its advice.
@@ -234,7 +206,7 @@ impl Problem {
         if let Some(label) = self.code.description().label {
             return label.to_owned();
         }
-        let words = self.code.as_str().split('_').skip(usize::from(ObjectKind::of_code(&self.code).is_some()));
+        let words = self.code.as_str().split('_').skip(usize::from(ObjectKind::of_code(self.code.as_str()).is_some()));
         words.collect::<Vec<_>>().join(" ").to_lowercase()
     }
 
@@ -248,7 +220,7 @@ impl Problem {
 
     /// The condition of an object whose worst problem this is.
     pub fn condition(&self, kind: ObjectKind) -> ObjectCondition {
-        let label = match (kind, ObjectKind::of_code(&self.code)) {
+        let label = match (kind, ObjectKind::of_code(self.code.as_str())) {
             (ObjectKind::Pool, Some(ObjectKind::Node | ObjectKind::Device)) => "degraded".to_owned(),
             (ObjectKind::Device, Some(ObjectKind::Node)) => "offline".to_owned(),
             _ => self.label(),

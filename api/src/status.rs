@@ -110,7 +110,7 @@ impl ClusterStatus {
 }
 
 /// The progress of moving a pool's data off one device.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MoveStatus {
     /// The pool.
     pub pool: String,

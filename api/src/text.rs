@@ -7,8 +7,8 @@ use std::fmt::Display;
 const NAMED: usize = 3;
 
 /// `v1, v2, v3 and 9 more`.
-pub fn names(all: &[&str]) -> String {
-    let named = all[..all.len().min(NAMED)].join(", ");
+pub fn names(all: &[impl Display]) -> String {
+    let named = Vec::from_iter(all.iter().take(NAMED).map(ToString::to_string)).join(", ");
     match all.len().saturating_sub(NAMED) {
         0 => named,
         more => format!("{named} and {more} more"),

@@ -15,7 +15,7 @@ pub struct SetTier {
 }
 
 /// The status of a pool's cold tier.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TierInfo {
     /// The pool.
     pub pool: String,

@@ -171,14 +171,9 @@ impl Problem {
     /// Whether it keeps the clients of a volume from being served.
     pub fn stops(&self, volume: &VolumeInfo) -> bool {
         match self.code {
-            HealthCode::METADATA_SILENT | HealthCode::METADATA_DIVERGED => true,
-            HealthCode::POOL_STALLED | HealthCode::TIER_SILENT => volume.has_data_in(&self.subject),
-            HealthCode::VOLUME_WAITS | HealthCode::VOLUME_LOST | HealthCode::QUOTA_REACHED => {
-                self.subject == volume.name
-            }
-            HealthCode::VOLUME_UNAVAILABLE => {
-                volume.redundancy == "waiting" && (self.subject == volume.name || self.subject == volume.pool)
-            }
+            HealthCode::METADATA_SILENT => true,
+            HealthCode::TIER_SILENT => volume.has_data_in(&self.subject),
+            HealthCode::QUOTA_REACHED => self.subject == volume.name,
             _ => self.stalls() && self.concerns(crate::ObjectKind::Volume, &volume.name),
         }
     }

@@ -7,7 +7,7 @@ use raft_meta::MetaState;
 use raft_meta::format::DEFAULTS_SINCE;
 use std::collections::BTreeSet;
 use xsan_api::text::{counted, names};
-use xsan_api::{CommandLine, HealthCode, ObjectKind, Problem, Severity, command};
+use xsan_api::{CommandLine, HealthCode, Problem, command};
 use xsan_cluster::Facts;
 use xsan_cluster::report::RefusedClient;
 
@@ -27,7 +27,7 @@ fn refusal(view: &MetaState, refused: &[&RefusedClient]) -> Option<Problem> {
     let RefusedClient { volume, address, client, is_reader } = refused.first()?;
     let name = view.volume(*volume).filter(|_| !view.is_trashed(*volume))?.name.to_string();
     let machines: BTreeSet<String> = refused.iter().map(|refused| refused.address.to_string()).collect();
-    let machines = names(&Vec::from_iter(machines.iter().map(String::as_str)));
+    let machines = names(&Vec::from_iter(machines));
     let add = CommandLine::new("grant add").argument(&name);
     let add = match client {
         Some(client) if clients::find(view, client).is_ok() => add.option("client", client),
@@ -39,19 +39,12 @@ fn refusal(view: &MetaState, refused: &[&RefusedClient]) -> Option<Problem> {
         advice += &format!("; if guests on the hosts use the volume too, run `{keep}` before that");
     }
     let message = format!("volume {name} has refused {machines} for lack of a grant");
-    Some(
-        Problem::new(HealthCode::CLIENT_REFUSED, Severity::Warning, &name, message, advice)
-            .about(ObjectKind::Volume, [&name]),
-    )
+    Some(HealthCode::CLIENT_REFUSED.problem(&name, message, advice))
 }
 
 /// These never change the exit code.
 pub fn notices(facts: &Facts) -> Vec<Problem> {
     open_ports(facts).into_iter().chain(invalid_clients(&facts.view)).chain(closed_replicas(&facts.view)).collect()
-}
-
-fn notice(code: HealthCode, message: String, advice: &str) -> Problem {
-    Problem::new(code, Severity::Info, "cluster", message, advice)
 }
 
 /// What the hosts that have not been upgraded yet serve to everyone.
@@ -70,7 +63,7 @@ fn open_ports(facts: &Facts) -> Option<Problem> {
     let (count, volumes) = (counted(open.len(), "volume"), names(&open));
     let message = format!("anyone who reaches {} over NBD can read and overwrite {count} ({volumes})", names(&older));
     (!open.is_empty())
-        .then(|| notice(HealthCode::NBD_OPEN, message, "upgrade these hosts; see docs/operate/upgrade.md"))
+        .then(|| HealthCode::NBD_OPEN.problem("cluster", message, "upgrade these hosts; see docs/operate/upgrade.md"))
 }
 
 /// The replicas whose guests would be refused after a failover.
@@ -83,7 +76,7 @@ pub(crate) fn closed_replicas(view: &MetaState) -> Option<Problem> {
     let message =
         format!("no guest on the network could use {count} ({volumes}) after a failover, unlike at the primary");
     let advice = format!("admit the hypervisors of this site to each, for example with `{add}`, or with --network");
-    Some(notice(HealthCode::REPLICA_NOT_GRANTED, message, &advice))
+    Some(HealthCode::REPLICA_NOT_GRANTED.problem("cluster", message, advice))
 }
 
 pub(crate) fn invalid_clients(view: &MetaState) -> Option<Problem> {
@@ -94,5 +87,5 @@ pub(crate) fn invalid_clients(view: &MetaState) -> Option<Problem> {
     let message = format!("{count} ({clients}) cannot connect: a cluster recovery has invalidated all certificates");
     let advice = "check `xsan grant list`, run `xsan client rotate NAME` for each client, install the new files and \
                   restart its guests";
-    (!invalid.is_empty()).then(|| notice(HealthCode::CLIENTS_INVALID, message, advice))
+    (!invalid.is_empty()).then(|| HealthCode::CLIENTS_INVALID.problem("cluster", message, advice))
 }

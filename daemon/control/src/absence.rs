@@ -1,6 +1,6 @@
 //! Offline devices: how long they have been offline, and when they are marked out and in again (docs/design/disks.md#marking-out).
 
-use crate::headroom::{check_room_for_rebuild, misfit};
+use crate::headroom::{check_room_for_rebuild, marked_out, misfit};
 use raft_meta::{Command, Job, MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -107,15 +107,10 @@ pub struct Prospect {
 impl Prospect {
     /// The devices to mark out now. Unused devices of their nodes are included, or the rebuild would be planned onto them.
     fn due(&self, view: &MetaState) -> BTreeSet<DeviceId> {
-        let due: BTreeSet<DeviceId> = self
-            .left
-            .iter()
-            .filter(|(device, left)| left.is_zero() && self.unhindered.contains(device))
-            .map(|(device, _)| *device)
-            .collect();
+        let due = Vec::from_iter(self.unhindered.iter().filter(|id| self.left.get(id).is_some_and(Duration::is_zero)));
         let node = |device: &DeviceId| view.devices.get(device).map(|record| record.node);
         let beside = self.unused.iter().filter(|unused| due.iter().any(|device| node(device) == node(unused)));
-        due.iter().chain(beside).copied().filter(|device| self.unhindered.contains(device)).collect()
+        due.iter().copied().chain(beside).copied().filter(|device| self.unhindered.contains(device)).collect()
     }
 }
 
@@ -165,10 +160,10 @@ pub fn rebuild(
         (Some(left), None) => Rebuild::Waits { seconds: left.as_secs() },
         (None, _) => {
             let pool = pools_on(view, *missing).find(|pool| view.rebuild_after(pool.id).is_none())?;
+            let name = &view.managing_pool(pool).name;
+            let enable = command!("pool set {} --rebuild-after 10m", name);
             let reason = format!(
-                "automatic rebuild is disabled for pool {} (to enable it, run `{}` when all hosts are up)",
-                view.managing_pool(pool).name,
-                command!("pool set {} --rebuild-after 10m", view.managing_pool(pool).name)
+                "automatic rebuild is disabled for pool {name} (to enable it, run `{enable}` when all hosts are up)"
             );
             Rebuild::ByHand { reason }
         }
@@ -215,10 +210,7 @@ fn obstacle(
             return Some(format!("disks are offline in more failure domains than pool {} tolerates", pool.name));
         }
     }
-    let mut after = view.clone();
-    for record in after.devices.values_mut().filter(|record| missing.contains(&record.id)) {
-        record.state = DeviceState::Out;
-    }
+    let after = marked_out(view, missing);
     pools.find_map(|pool| misfit(&after, pool)).or_else(|| check_room_for_rebuild(view, reports, leaving).err())
 }
 
@@ -227,7 +219,6 @@ mod tests {
     use super::*;
     use crate::headroom::check_room;
     use raft_meta::{AckPolicy, ClassCommand};
-    use xsan_api::DeviceIo;
     use xsan_cluster::report::DeviceReport;
     use xsan_types::{ClusterId, NodeId, PoolId, Scheme};
 
@@ -289,18 +280,7 @@ mod tests {
     /// What nodes that are up say.
     fn reports(state: &MetaState, used: u64) -> Reports {
         let report = |node: &raft_meta::Node| {
-            let device = device(node.id.0);
-            let reported = DeviceReport {
-                id: device,
-                capacity: 10 * GIB,
-                used,
-                shards: 0,
-                members: 0,
-                failed: false,
-                lacks_room: false,
-                write_through: None,
-                io: DeviceIo::default(),
-            };
+            let reported = DeviceReport { id: device(node.id.0), capacity: 10 * GIB, used, ..DeviceReport::default() };
             (node.id, NodeReport { devices: vec![reported], ..NodeReport::default() })
         };
         let up = state.nodes.values().filter(|node| node.state == NodeState::Up);

@@ -76,24 +76,20 @@ pub fn plan(facts: &Facts, after: &MetaState) -> Result<ClassPlan, ClusterError>
             usable_bytes: Room::of(after, &known, &Pool { next: Some(Arc::new(new)), ..pool.clone() }).usable_bytes,
         });
     }
-    let refuse = |message, advice: &str| {
-        Err(ClusterError::Refused {
-            kind: ErrorKind::Invalid,
-            message,
-            next_step: format!("nothing was changed; {advice}"),
-        })
+    let refuse = |kind, message, advice: &str| {
+        Err(ClusterError::Refused { kind, message, next_step: format!("nothing was changed; {advice}") })
     };
     // New segments go to the destinations at once.
     let new_pools = after.pools.values().filter(|pool| !view.pools.contains_key(&pool.id));
     let mut destinations = incoming.keys().copied().chain(new_pools.flat_map(|pool| pool.table.devices()));
     if let Some(device) = destinations.find(|id| !known.is_present(*id)).and_then(|id| view.devices.get(&id)) {
         let message = format!("data would move to a disk of {} that is offline", node_name(view, device.node));
-        let next_step = "nothing was changed; bring it back or remove it first; see `xsan health`".to_owned();
-        return Err(ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step });
+        return refuse(ErrorKind::Unavailable, message, "bring it back or remove it first; see `xsan health`");
     }
     let add_space = "add disks of that class (`xsan device add PATH --class CLASS`), or delete data";
     if let Some(pool) = crowded_by(view, after, &known) {
-        return refuse(format!("pool {} would have too little space beside its rebuild reserve", pool.name), add_space);
+        let message = format!("pool {} would have too little space beside its rebuild reserve", pool.name);
+        return refuse(ErrorKind::Invalid, message, add_space);
     }
     let (mut missing, mut nodes) = (0, BTreeSet::new());
     for (record, bytes) in incoming.iter().filter_map(|(id, bytes)| Some((view.devices.get(id)?, *bytes))) {
@@ -105,10 +101,9 @@ pub fn plan(facts: &Facts, after: &MetaState) -> Result<ClassPlan, ClusterError>
     if missing > 0 {
         let (all, nodes) = (format_bytes(incoming.values().sum()), Vec::from_iter(nodes).join(", "));
         let missing = format_bytes(missing);
-        return refuse(
-            format!("about {all} would have to move, and its destinations on {nodes} lack {missing} of free space"),
-            add_space,
-        );
+        let message =
+            format!("about {all} would have to move, and its destinations on {nodes} lack {missing} of free space");
+        return refuse(ErrorKind::Invalid, message, add_space);
     }
     moves.retain(|planned| planned.percent > 0);
     Ok(ClassPlan { moves })

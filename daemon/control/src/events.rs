@@ -3,7 +3,7 @@
 use crate::health::suspects;
 use crate::survival::offline::needs_redundancy;
 use raft_meta::detector::Reason;
-use raft_meta::{Job, MetaState, NodeState};
+use raft_meta::{Job, MetaState, NodeState, Volume};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use xsan_api::text::{counted, exact_duration};
 use xsan_api::{Event, NodeChange};
@@ -11,7 +11,7 @@ use xsan_cluster::events::News;
 use xsan_cluster::redundancy::{Condition, Known};
 use xsan_cluster::report::{Fault, Reports, WaitCause, is_full};
 use xsan_placement::DeviceState;
-use xsan_types::{DeviceId, PoolId, VolumeId};
+use xsan_types::{DeviceId, PoolId, VolumeId, format_bytes};
 
 /// A device has room again when this part of it is free. With less it would be told again and again while it is cleaned.
 const ROOM_AGAIN: u64 = 8;
@@ -72,7 +72,7 @@ impl Watch {
         self.look_for_losses(view, known, &mut news);
         self.look_for_refusals(view, reports, &mut news);
         let before = std::mem::take(&mut self.conflicts);
-        for problem in crate::health::writers::problems(view, &reports.all().collect::<Vec<_>>()) {
+        for problem in crate::health::write_conflicts(view, &reports.all().collect::<Vec<_>>()) {
             if self.conflicts.insert(problem.message.clone()) && !before.contains(&problem.message) {
                 news.push(("volume_write_conflict".into(), problem.subject, problem.message));
             }
@@ -134,7 +134,7 @@ impl Watch {
 
 type Happened = (&'static str, String, String);
 
-/// What is to be told of the way from one state to another.
+/// The kind, the subject and the message of each change from one state to another.
 pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
     let mut reported = Vec::new();
     let (is_same_cluster, mut changed) = (now.same_cluster(before), now.changed_volumes(before));
@@ -148,7 +148,10 @@ pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
         // Volumes inherit the policy of their pool.
         changed.extend(now.live_volumes().map(|volume| volume.id));
     }
-    volumes(before, now, &changed, &mut reported);
+    // A deleted volume's record may be gone already.
+    for record in changed.iter().filter_map(|id| now.volumes.get(id).or_else(|| before.volumes.get(id))) {
+        volume(before, now, record, |kind, message| reported.push((kind, record.name.to_string(), message)));
+    }
     suspicions(before, now, &changed, &mut reported);
     clones(before, now, &mut reported);
     cluster_key(before, now, &mut reported);
@@ -185,8 +188,8 @@ fn nodes(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
         if old.state != node.state {
             // What was noted of an earlier change says nothing of this one.
             let record =
-                |state: &MetaState| state.hosts.nodes.get(&node.id).map(|at| (at.since_millis, at.reason.clone()));
-            let noted = record(now).filter(|_| record(before) != record(now));
+                |view: &MetaState| view.hosts.nodes.get(&node.id).map(|it| (it.since_millis, it.reason.clone()));
+            let noted = change(before, now, record).flatten();
             let why = noted.map_or_else(String::new, |(_, reason)| format!(": {reason}"));
             let is_given_up =
                 node.state == NodeState::Draining && now.devices_of(node.id).all(|it| now.is_given_up(it.id));
@@ -237,15 +240,10 @@ fn jobs(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
         reported.push(("device_taken_in", name(device), text));
     }
     for node in now.nodes.values().filter(|node| before.maintenance(node.id) != now.maintenance(node.id)) {
-        let text = match now.maintenance(node.id) {
-            Some(time) => {
-                format!(
-                    "node {} entered maintenance mode and may be offline for {}",
-                    node.name,
-                    exact_duration(time.as_secs())
-                )
-            }
-            None => format!("node {} left maintenance mode", node.name),
+        let name = &node.name;
+        let text = match now.maintenance(node.id).map(|time| exact_duration(time.as_secs())) {
+            Some(time) => format!("node {name} entered maintenance mode and may be offline for {time}"),
+            None => format!("node {name} left maintenance mode"),
         };
         reported.push(("maintenance", node.name.to_string(), text));
     }
@@ -262,51 +260,36 @@ fn jobs(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     }
 }
 
+/// The settings of a pool, as its events describe them.
+fn pool_settings(view: &MetaState, pool: PoolId) -> [String; 6] {
+    let classes = view.classes_of(pool);
+    let data = classes.data.as_ref().map_or("any", |class| class.as_str());
+    let journal = classes.journal.as_ref().map_or("none", |class| class.as_str());
+    let cold = match view.tiers.get(&pool) {
+        None => "stays on its hosts".to_owned(),
+        Some(tier) if tier.cold_after_seconds == 0 => format!("is being recalled from {}", tier.place),
+        Some(tier) => format!("moves to {} after {}", tier.place, exact_duration(tier.cold_after_seconds.into())),
+    };
+    let delay = view.rebuild_after(pool).map(|time| format!("after {}", exact_duration(time.as_secs())));
+    [
+        format!("class set to {data}, journal class to {journal}"),
+        format!("on-full set to {}", view.on_full(pool)),
+        format!("unprotected-writes set to {}", view.unprotected_writes(pool)),
+        format!("rebuild-priority set to {}", crate::status::priority(view, pool)),
+        format!("cold data {cold}"),
+        format!("offline devices are rebuilt {}", delay.as_deref().unwrap_or("only on request")),
+    ]
+}
+
 fn pools(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     for pool in now.pools.values().filter(|pool| !before.pools.contains_key(&pool.id)) {
         reported.push(("pool_made", pool.name.to_string(), format!("pool {} was created: {}", pool.name, pool.scheme)));
     }
     for pool in now.pools.values().filter(|pool| before.pools.contains_key(&pool.id)) {
-        let name = pool.name.to_string();
-        let classes = now.classes_of(pool.id);
-        if before.classes_of(pool.id) != classes && now.data_pool(pool.id).is_none() {
-            let (data, journal) = (
-                classes.data.as_ref().map_or("any", |it| it.as_str()),
-                classes.journal.as_ref().map_or("none", |it| it.as_str()),
-            );
-            reported.push((
-                "pool_set",
-                name.clone(),
-                format!("pool {name}: class set to {data}, journal class to {journal}"),
-            ));
-        }
-        if before.on_full(pool.id) != now.on_full(pool.id) {
-            let text = format!("pool {name}: on-full set to {}", now.on_full(pool.id));
-            reported.push(("pool_set", name.clone(), text));
-        }
-        if before.unprotected_writes(pool.id) != now.unprotected_writes(pool.id) {
-            let text = format!("pool {name}: unprotected-writes set to {}", now.unprotected_writes(pool.id));
-            reported.push(("pool_set", name.clone(), text));
-        }
-        if before.prefers_redundancy(pool.id) != now.prefers_redundancy(pool.id) {
-            let priority = if now.prefers_redundancy(pool.id) { "redundancy" } else { "guests" };
-            reported.push(("pool_set", name.clone(), format!("pool {name}: rebuild-priority set to {priority}")));
-        }
-        if before.tiers.get(&pool.id) != now.tiers.get(&pool.id) {
-            let cold = match now.tiers.get(&pool.id) {
-                None => "stays on its hosts".to_owned(),
-                Some(tier) if tier.cold_after_seconds == 0 => format!("is being recalled from {}", tier.place),
-                Some(tier) => {
-                    format!("moves to {} after {}", tier.place, exact_duration(tier.cold_after_seconds.into()))
-                }
-            };
-            reported.push(("pool_set", name.clone(), format!("pool {name}: cold data {cold}")));
-        }
-        if before.rebuild_after(pool.id) != now.rebuild_after(pool.id) {
-            let time = now.rebuild_after(pool.id);
-            let time = time
-                .map_or_else(|| "only on request".into(), |time| format!("after {}", exact_duration(time.as_secs())));
-            reported.push(("pool_set", name.clone(), format!("pool {name}: offline devices are rebuilt {time}")));
+        let settings = pool_settings(before, pool.id).into_iter().zip(pool_settings(now, pool.id));
+        // The class of an index pool is a setting of its data pool.
+        for (_, setting) in settings.skip(now.data_pool(pool.id).is_some().into()).filter(|(old, new)| old != new) {
+            reported.push(("pool_set", pool.name.to_string(), format!("pool {}: {setting}", pool.name)));
         }
     }
     for pool in before.pools.values().filter(|pool| !now.pools.contains_key(&pool.id)) {
@@ -314,69 +297,66 @@ fn pools(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     }
 }
 
-fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, reported: &mut Vec<Happened>) {
-    // A deleted volume's record may be gone already.
-    for volume in changed.iter().filter_map(|id| now.volumes.get(id).or_else(|| before.volumes.get(id))) {
-        let name = volume.name.to_string();
-        let Some(old) = before.volumes.get(&volume.id) else {
-            reported.push(("volume_made", name.clone(), format!("volume {name} was created")));
-            continue;
-        };
-        if now.volume(volume.id).is_none() {
-            if !old.is_deleted() {
-                let from = if before.is_trashed(volume.id) { " from the trash" } else { "" };
-                reported.push(("volume_removed", name.clone(), format!("volume {name} was removed{from}")));
-            }
-            continue;
+/// Passes the kind and the message of each change of a volume to `add`.
+fn volume(before: &MetaState, now: &MetaState, volume: &Volume, mut add: impl FnMut(&'static str, String)) {
+    let (id, name) = (volume.id, &volume.name);
+    let Some(old) = before.volumes.get(&id) else { return add("volume_made", format!("volume {name} was created")) };
+    if now.volume(id).is_none() {
+        if !old.is_deleted() {
+            let from = if before.is_trashed(id) { " from the trash" } else { "" };
+            add("volume_removed", format!("volume {name} was removed{from}"));
         }
-        if before.is_trashed(volume.id) != now.is_trashed(volume.id) {
-            reported.push(match now.is_trashed(volume.id) {
-                true => ("volume_trashed", name.clone(), format!("volume {name} was moved to the trash")),
-                false => ("volume_restored", name.clone(), format!("volume {name} was restored from the trash")),
-            });
-        }
-        snapshots(before, now, volume.id, &name, reported);
-        if old.name != volume.name {
-            reported.push(("volume_renamed", name.clone(), format!("volume {} was renamed to {name}", old.name)));
-        }
-        let (old_size, size) = (old.register().size, volume.register().size);
-        if old_size != size {
-            let text = format!("volume {name} was resized to {}", xsan_types::format_bytes(size));
-            reported.push(("volume_resized", name.clone(), text));
-        }
-        if before.quota(volume.id) != now.quota(volume.id) {
-            let quota = now.quota(volume.id).map_or_else(|| "none".into(), xsan_types::format_bytes);
-            reported.push(("volume_set", name.clone(), format!("volume {name}: quota set to {quota}")));
-        }
-        if old.pool != volume.pool {
-            let pool = now.pools.get(&volume.pool).map_or("", |pool| pool.name.as_str());
-            reported.push(("volume_set", name.clone(), format!("volume {name}: pool set to {pool}")));
-        }
-        if before.leaving.contains_key(&volume.id) && !now.leaving.contains_key(&volume.id) {
-            reported.push(("volume_moved", name.clone(), format!("volume {name} finished migrating to its new pool")));
-        }
-        let policy = |state: &MetaState| state.policy_of(volume.id).map(|(name, _)| name.to_string());
-        if policy(before) != policy(now) {
-            let text = format!("volume {name}: policy set to {}", policy(now).unwrap_or_else(|| "none".into()));
-            reported.push(("volume_set", name.clone(), text));
-        }
-        let place = |state: &MetaState| state.addresses.get(&volume.id).map(|record| record.place.to_string());
-        if place(before) != place(now) {
-            let text = match place(now) {
-                Some(place) => format!("volume {name} has the service address {place}"),
-                None => format!("volume {name} no longer has a service address"),
-            };
-            reported.push(("volume_address", name.clone(), text));
-        }
-        let served = |state: &MetaState| state.hosts.served.get(&volume.id).map(|served| served.node);
-        if served(before) != served(now) {
-            let text = match served(now).and_then(|node| now.node(node)) {
-                Some(node) => format!("volume {name} is served by {}", node.name),
-                None => format!("volume {name} is no longer served"),
-            };
-            reported.push(("volume_served", name, text));
+        return;
+    }
+    match (before.is_trashed(id), now.is_trashed(id)) {
+        (false, true) => add("volume_trashed", format!("volume {name} was moved to the trash")),
+        (true, false) => add("volume_restored", format!("volume {name} was restored from the trash")),
+        _ => {}
+    }
+    for (kind, what, with, without) in
+        [("snapshot_made", "created", now, before), ("snapshot_removed", "removed", before, now)]
+    {
+        let others: BTreeSet<u64> = without.snapshots_of(id).map(|(root, ..)| root).collect();
+        for (_, _, snapshot) in with.snapshots_of(id).filter(|(root, ..)| !others.contains(root)) {
+            let scheduled = if snapshot.is_scheduled { "scheduled " } else { "" };
+            add(kind, format!("{scheduled}snapshot {name}@{} was {what}", snapshot.name));
         }
     }
+    if old.name != *name {
+        add("volume_renamed", format!("volume {} was renamed to {name}", old.name));
+    }
+    if old.register().size != volume.register().size {
+        add("volume_resized", format!("volume {name} was resized to {}", format_bytes(volume.register().size)));
+    }
+    if let Some(quota) = change(before, now, |view| view.quota(id)) {
+        add("volume_set", format!("volume {name}: quota set to {}", quota.map_or("none".into(), format_bytes)));
+    }
+    if old.pool != volume.pool {
+        let pool = now.pools.get(&volume.pool).map_or("", |pool| pool.name.as_str());
+        add("volume_set", format!("volume {name}: pool set to {pool}"));
+    }
+    if before.leaving.contains_key(&id) && !now.leaving.contains_key(&id) {
+        add("volume_moved", format!("volume {name} finished migrating to its new pool"));
+    }
+    if let Some(policy) = change(before, now, |view| view.policy_of(id).map(|(name, _)| name.to_string())) {
+        add("volume_set", format!("volume {name}: policy set to {}", policy.as_deref().unwrap_or("none")));
+    }
+    match change(before, now, |view| view.addresses.get(&id).map(|record| record.place.to_string())) {
+        Some(Some(place)) => add("volume_address", format!("volume {name} has the service address {place}")),
+        Some(None) => add("volume_address", format!("volume {name} no longer has a service address")),
+        None => {}
+    }
+    if let Some(server) = change(before, now, |view| view.hosts.served.get(&id).map(|served| served.node)) {
+        match server.and_then(|node| now.node(node)) {
+            Some(node) => add("volume_served", format!("volume {name} is served by {}", node.name)),
+            None => add("volume_served", format!("volume {name} is no longer served")),
+        }
+    }
+}
+
+/// The new value of a property, if it has changed.
+fn change<T: PartialEq>(before: &MetaState, now: &MetaState, property: impl Fn(&MetaState) -> T) -> Option<T> {
+    Some(property(now)).filter(|new| *new != property(before))
 }
 
 const SUSPECT: &str = "volume_suspect";
@@ -395,25 +375,13 @@ fn suspicions(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>,
 
 /// The suspect volumes that a log does not report as such. A cluster recovery marks them while no daemon runs.
 pub fn unreported_suspects(view: &MetaState, log: &VecDeque<Event>) -> Vec<Happened> {
-    let unreported = |volume: &raft_meta::Volume| {
+    let unreported = |volume: &Volume| {
         let (name, reason) = (volume.name.as_str(), view.suspicion(volume.id)?);
         let last = log.iter().rfind(|event| event.subject == name && [SUSPECT, CLEARED].contains(&event.kind.as_str()));
         let message = suspects::describe(name, reason);
         last.is_none_or(|last| last.message != message).then(|| (SUSPECT, name.to_owned(), message))
     };
     view.live_volumes().filter_map(unreported).collect()
-}
-
-fn snapshots(before: &MetaState, now: &MetaState, volume: VolumeId, name: &str, reported: &mut Vec<Happened>) {
-    for (kind, what, with, without) in
-        [("snapshot_made", "created", now, before), ("snapshot_removed", "removed", before, now)]
-    {
-        let others: BTreeSet<u64> = without.snapshots_of(volume).map(|(root, ..)| root).collect();
-        for (_, _, snapshot) in with.snapshots_of(volume).filter(|(root, ..)| !others.contains(root)) {
-            let scheduled = if snapshot.is_scheduled { "scheduled " } else { "" };
-            reported.push((kind, name.to_owned(), format!("{scheduled}snapshot {name}@{} was {what}", snapshot.name)));
-        }
-    }
 }
 
 /// The first field of the record of the cluster keys (docs/format/keys.md).
@@ -434,11 +402,8 @@ fn cluster_key(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>
 fn clones(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     let ended = before.flattening.difference(&now.flattening).filter_map(|id| now.volume(*id));
     for name in ended.filter(|volume| !now.is_clone(volume.id)).map(|volume| volume.name.to_string()) {
-        reported.push((
-            "volume_flattened",
-            name.clone(),
-            format!("volume {name} was flattened and no longer depends on another volume"),
-        ));
+        let text = format!("volume {name} was flattened and no longer depends on another volume");
+        reported.push(("volume_flattened", name, text));
     }
 }
 
@@ -448,11 +413,16 @@ mod tests {
     use raft_meta::{Command, NodeState};
     use xsan_types::{ClusterId, NodeId};
 
-    #[test]
-    fn what_changes_is_told_once_and_nothing_else_is() {
-        let mut before = MetaState::new(ClusterId(1), true);
+    fn one_node() -> MetaState {
+        let mut state = MetaState::new(ClusterId(1), true);
         let (name, host) = ("n1".parse().expect("a name"), "h".parse().expect("a name"));
-        before.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+        state.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+        state
+    }
+
+    #[test]
+    fn each_change_has_one_event() {
+        let before = one_node();
         assert_eq!(differences(&before, &before), []);
         let mut now = before.clone();
         let (node, state) = (NodeId(1), NodeState::Up);
@@ -466,9 +436,7 @@ mod tests {
 
     #[test]
     fn a_device_is_said_to_get_data_again_only_if_it_is_in() {
-        let mut aside = MetaState::new(ClusterId(1), true);
-        let (name, host, device) = ("n1".parse().expect("a name"), "h".parse().expect("a name"), DeviceId(1));
-        aside.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+        let (mut aside, device) = (one_node(), DeviceId(1));
         aside.apply(&Command::AddDevice { device, node: NodeId(1), capacity: 1 << 30 }).expect("added");
         aside.apply(&Command::SetAside { devices: [device].into(), epoch: aside.epoch }).expect("set aside");
         for (state, is_informed) in [(DeviceState::In, true), (DeviceState::Out, false)] {
@@ -479,10 +447,8 @@ mod tests {
     }
 
     #[test]
-    fn disks_that_come_and_go_are_told_of() {
-        let mut without = MetaState::new(ClusterId(1), true);
-        let (name, host) = ("n1".parse().expect("a name"), "h".parse().expect("a name"));
-        without.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
+    fn added_and_removed_devices_have_events() {
+        let without = one_node();
         let mut with = without.clone();
         with.apply(&Command::AddDevice { device: DeviceId(1), node: NodeId(1), capacity: 1 << 30 }).expect("added");
         let kinds = |before, now| differences(before, now).into_iter().map(|reported| reported.0).collect::<Vec<_>>();

@@ -43,12 +43,18 @@ fn coming_back(view: &MetaState, after: &MetaState) -> BTreeMap<DeviceId, u64> {
     all
 }
 
-/// `view` with what these devices have placed elsewhere, as far as it fits there.
-fn without(view: &MetaState, out: &BTreeSet<DeviceId>) -> MetaState {
+/// `view` with these devices marked out.
+pub(crate) fn marked_out(view: &MetaState, out: &BTreeSet<DeviceId>) -> MetaState {
     let mut after = view.clone();
     for record in after.devices.values_mut().filter(|record| out.contains(&record.id)) {
         record.state = DeviceState::Out;
     }
+    after
+}
+
+/// The same with their positions placed elsewhere, as far as they fit there.
+fn without(view: &MetaState, out: &BTreeSet<DeviceId>) -> MetaState {
+    let mut after = marked_out(view, out);
     for pool in view.pools.values() {
         let table = pool.places();
         let placed = after
@@ -70,10 +76,7 @@ pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), Clus
     // A new disk that is away is no room.
     let unused = away.map(|record| record.id).filter(|device| !view.is_placed(*device));
     let out = &out.iter().copied().chain(unused).collect::<BTreeSet<_>>();
-    let mut after = MetaState::clone(view);
-    for record in after.devices.values_mut().filter(|record| out.contains(&record.id)) {
-        record.state = DeviceState::Out;
-    }
+    let after = marked_out(view, out);
     // A pool that is undersized already must not lose another domain.
     let gets_worse = |pool: &&Pool| misfit(view, pool).is_none() || domains(&after, pool) < domains(view, pool);
     match after.pools.values().filter(gets_worse).find_map(|pool| misfit(&after, pool)) {
@@ -113,6 +116,11 @@ pub fn misfit(view: &MetaState, pool: &Pool) -> Option<String> {
     let error = assign_with_holes(&topology, table.shape(), table.width, Some(table)).err()?;
     let class = view.classes_of(pool.id).data.map(|class| format!(" of class {class}")).unwrap_or_default();
     Some(format!("pool {} does not fit on the remaining devices{class}: {error}", pool.name))
+}
+
+/// Whether a pool has lost positions that the remaining devices cannot take.
+pub(crate) fn is_undersized(view: &MetaState, pool: &Pool) -> bool {
+    !view.lost_targets(pool).is_empty() && misfit(view, pool).is_some()
 }
 
 /// Whether a device keeps shards for its return that it frees when it is sent others. Not before its rebuild has ended.
@@ -256,7 +264,7 @@ impl Usage {
 ///
 /// # Errors
 /// How much would have to move, how much free space is missing where, and which new disks would be enough.
-pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<DeviceId>) -> Result<(), String> {
+pub(crate) fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<DeviceId>) -> Result<(), String> {
     let usage = Usage::new(view, reports);
     let shortfall = usage.shortfall(view, out);
     if shortfall.is_empty() {
@@ -275,18 +283,11 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
     let leaves = format_bytes(out.iter().map(|device| count(&usage.used, *device)).sum());
     let missing = format_bytes(shortfall.values().sum());
     let together = if shortfall.len() > 1 { " in total" } else { "" };
-    let add = match usage.sufficient_disks(view, out, &shortfall) {
-        Some((bytes, nodes)) => {
-            let each = if nodes.len() > 1 { "each of " } else { "" };
-            format!(
-                "add a disk of at least {}{} to {each}{}",
-                format_bytes(bytes),
-                class.unwrap_or_default(),
-                names(&mut nodes.iter())
-            )
-        }
-        None => "add hosts".to_owned(),
-    };
+    let add = usage.sufficient_disks(view, out, &shortfall).map_or("add hosts".to_owned(), |(bytes, nodes)| {
+        let (size, class) = (format_bytes(bytes), class.unwrap_or_default());
+        let each = if nodes.len() > 1 { "each of " } else { "" };
+        format!("add a disk of at least {size}{class} to {each}{}", names(&mut nodes.iter()))
+    });
     Err(format!(
         "{leaves} would have to move, and {missing} more must be free on {}{together}: {add}, or delete data (`xsan volume trash` \
          lists deleted volumes that still use space)",
@@ -313,7 +314,6 @@ mod tests {
     use super::*;
     use raft_meta::options::{REBUILD_RESERVE, Target};
     use raft_meta::{AckPolicy, Command};
-    use xsan_api::DeviceIo;
     use xsan_cluster::report::DeviceReport;
     use xsan_cluster::reserve::RebuildSpace;
     use xsan_placement::FailureDomain;
@@ -346,12 +346,7 @@ mod tests {
             id: record.id,
             capacity: record.capacity,
             used: count(&positions, record.id) * position_bytes,
-            shards: 0,
-            members: 0,
-            failed: false,
-            lacks_room: false,
-            write_through: None,
-            io: DeviceIo::default(),
+            ..DeviceReport::default()
         });
         let report = NodeReport { devices: devices.collect(), ..NodeReport::default() };
         state.nodes.keys().all(|node| {

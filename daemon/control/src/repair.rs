@@ -262,19 +262,7 @@ pub fn wants_owner(view: &MetaState, id: VolumeId) -> bool {
     view.flattening.contains(&id) || !view.unneeded_pins(id).is_empty()
 }
 
-/// The idle volumes that need an owner: to check or repair them, or for work that only an owner can do.
-pub fn candidates(
-    view: &MetaState,
-    known: &Known<'_>,
-    reports: &Reports,
-    silence: &SilentNodes,
-    now: Moment,
-    now_millis: u64,
-) -> BTreeMap<VolumeId, Candidate> {
-    candidates_in(&Spaces::default(), view, known, reports, silence, now, now_millis)
-}
-
-/// As [`candidates`], and those that have garbage in a pool that is short of space.
+/// The idle volumes that need an owner: to check or repair them, to free space, or for other work that only an owner can do.
 pub fn candidates_in(
     spaces: &Spaces,
     view: &MetaState,

@@ -14,12 +14,7 @@ use xsan_types::Scheme;
 /// The erasure codes that are compared, as data and parity shards.
 const ERASURE_CODES: [(u8, u8); 7] = [(2, 1), (2, 2), (3, 2), (4, 1), (4, 2), (6, 3), (8, 3)];
 
-/// What new pools would offer. `recommend` returns the default scheme for a number of failure domains.
-pub fn compare(facts: &Facts, requested: Option<FailureDomain>, recommend: fn(usize) -> Scheme) -> Schemes {
-    compare_in(facts, requested, None, recommend)
-}
-
-/// The same for pools of one class.
+/// What new pools of a class would offer. `recommend` returns the default scheme for a number of failure domains.
 pub fn compare_in(
     facts: &Facts,
     requested: Option<FailureDomain>,

@@ -2,7 +2,7 @@
 
 use raft_meta::MetaState;
 use raft_meta::format::FEATURE_VERSION;
-use xsan_api::{HealthCode, NodeRelease, Problem, Severity, UpgradeStatus};
+use xsan_api::{HealthCode, NodeRelease, Problem, UpgradeStatus};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::Facts;
 use xsan_cluster::upgrade::{is_held, oldest_release, pending_version};
@@ -35,7 +35,7 @@ pub(crate) fn problem(view: &MetaState) -> Option<Problem> {
         let message = format!("feature version {} is held{effect}", view.version());
         let advice =
             "when all hosts are upgraded and you no longer need to downgrade, run `xsan cluster upgrade finalize`";
-        Problem::new(HealthCode::UPGRADE_HELD, Severity::Info, "upgrade", message, advice)
+        HealthCode::UPGRADE_HELD.problem("upgrade", message, advice)
     })
 }
 

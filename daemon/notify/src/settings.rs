@@ -9,7 +9,7 @@ use reqwest::Url;
 use xsan_api::text::time_of;
 use xsan_api::{
     ApiError, CreateNotificationTarget, HealthCode, MailSecurity, MailSettings, MuteInfo, MuteProblem,
-    NotificationKind, NotificationTargetInfo, Problem, Severity, command,
+    NotificationKind, NotificationTargetInfo, Problem, command,
 };
 use xsan_cluster::ClusterError;
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound};
@@ -174,7 +174,7 @@ pub fn problems(view: &MetaState) -> Vec<Problem> {
             "correct that at the receiver, or remove the target and add it again; then run `{}`",
             command!("notify test {} --all-hosts", name)
         );
-        Problem::new(HealthCode::NOTIFICATION_FAILED, Severity::Warning, name, message, advice)
+        HealthCode::NOTIFICATION_FAILED.problem(name, message, advice)
     };
     let lost = |name: &str| {
         let message = format!(
@@ -184,7 +184,7 @@ pub fn problems(view: &MetaState) -> Vec<Problem> {
             "add it again under the same name (see `xsan notify --help`), or run `{}`",
             command!("notify remove {}", name)
         );
-        Problem::new(HealthCode::NOTIFICATION_FAILED, Severity::Warning, name, message, advice)
+        HealthCode::NOTIFICATION_FAILED.problem(name, message, advice)
     };
     let failing = Failure::all(view).filter(|(name, _)| Target::find(view, name).is_some());
     // A host whose replica is being repaired also uses a copy.

@@ -1,21 +1,21 @@
 //! Hosts whose wall clocks differ from the others, and what an unconfirmed time means for retention
 //! (docs/design/metadata.md#the-clusters-time).
 
+use super::Seen;
 use raft_meta::{MetaState, Schedule};
 use xsan_api::text::{counted, in_words};
-use xsan_api::{HealthCode, ObjectKind, Problem, Severity};
+use xsan_api::{HealthCode, Problem};
 use xsan_cluster::clock::{ClusterTime, schedule_rules};
-use xsan_cluster::report::Facts;
 
-pub(super) fn problems(facts: &Facts) -> impl Iterator<Item = Problem> {
-    facts.nodes.iter().filter_map(|node| {
-        let (skew, name) = (node.reported()?.clock_skew_millis?, facts.view.nodes.get(&node.id)?.name.as_str());
+pub(super) fn skews(seen: &Seen<'_>) -> impl Iterator<Item = Problem> {
+    seen.reports().filter_map(|(name, report)| {
+        let skew = report.clock_skew_millis?;
         let (amount, direction) = (in_words(skew.unsigned_abs() / 1000), if skew > 0 { "ahead of" } else { "behind" });
         let message = format!("the clock of node {name} is {amount} {direction} the other hosts");
         let advice = format!(
             "check the time on {name} with `timedatectl`, and synchronize all hosts with NTP; see docs/operate/clocks.md"
         );
-        Some(Problem::new(HealthCode::CLOCK_SKEW, Severity::Warning, name, message, advice).about(ObjectKind::Node, [name]))
+        Some(HealthCode::CLOCK_SKEW.problem(name, message, advice))
     })
 }
 
@@ -27,7 +27,7 @@ pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
             "schedules delete no old snapshots or backups, because no other host has confirmed this host's clock";
         let advice = "bring another host online, or remove each host that will not return with \
                       `xsan node remove NAME`; see docs/operate/clocks.md";
-        return Some(Problem::new(HealthCode::RETENTION_PAUSED, Severity::Info, "cluster", message.to_owned(), advice));
+        return Some(HealthCode::RETENTION_PAUSED.problem("cluster", message, advice));
     }
     // A short reboot of a single host adds one, which is not worth a message.
     let is_extended = |rule: &&Schedule| {
@@ -43,6 +43,6 @@ pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
         );
         let advice = "check the time with `timedatectl`; the additional snapshots and backups are deleted \
                       automatically; see docs/operate/clocks.md";
-        Problem::new(HealthCode::RETENTION_EXTENDED, Severity::Info, "cluster", message, advice)
+        HealthCode::RETENTION_EXTENDED.problem("cluster", message, advice)
     })
 }

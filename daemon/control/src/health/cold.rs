@@ -1,9 +1,10 @@
-//! Data that a cold tier has lost (docs/design/object-storage.md#lost-cold-objects).
+//! Cold tiers that cannot be reached, or have lost data (docs/design/object-storage.md#lost-cold-objects).
 
+use super::Seen;
 use crate::survival::offline::is_readable_by_guests;
 use raft_meta::{MetaState, Pool, Volume};
-use xsan_api::text::{counted, names, time_of};
-use xsan_api::{HealthCode, ObjectKind, Problem, Severity, command};
+use xsan_api::text::{counted, in_words, names, time_of};
+use xsan_api::{HealthCode, ObjectKind, Problem, command};
 use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses, ColdScrub};
 use xsan_cluster::cold_readers::Unshared;
 use xsan_types::NodeId;
@@ -38,10 +39,7 @@ fn unshared(view: &MetaState, pool: &Pool) -> Option<Problem> {
             named(&holders)
         );
     }
-    Some(
-        Problem::new(HealthCode::TIER_UNSHARED, Severity::Warning, &name, message, advice)
-            .about(ObjectKind::Pool, [&name]),
-    )
+    Some(HealthCode::TIER_UNSHARED.problem(&name, message, advice))
 }
 
 fn unchecked(view: &MetaState) -> Option<Problem> {
@@ -50,7 +48,7 @@ fn unchecked(view: &MetaState) -> Option<Problem> {
     let message = format!("the scrub of the cold tier that ended at {ended} could not check {volumes}");
     let advice = "check that the metadata leader reaches the buckets, and that they archive no objects; its log names each volume and the cause \
                   (\"cannot scrub the cold data\"); then run `xsan scrub start`";
-    Some(Problem::new(HealthCode::COLD_SCRUB_INCOMPLETE, Severity::Warning, "cold tier", message, advice))
+    Some(HealthCode::COLD_SCRUB_INCOMPLETE.problem("cold tier", message, advice))
 }
 
 pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
@@ -74,11 +72,28 @@ pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
     };
     let advice = format!("restore the objects in the bucket and run `xsan scrub start`; otherwise {otherwise}");
     // Only the owner of the volume checks whether the missing blocks are in use, and reports that as `VOLUME_LOST`.
-    let problem = Problem {
-        unconfirmed: true,
-        ..Problem::new(HealthCode::COLD_DATA_LOST, Severity::Error, &name, message, advice)
-    };
+    let problem = Problem { unconfirmed: true, ..HealthCode::COLD_DATA_LOST.problem(&name, message, advice) };
     Some(problem.about(ObjectKind::Volume, (!view.is_trashed(volume.id)).then_some(&name)))
+}
+
+pub(super) fn unreachable_tiers(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    for tier in seen.tiers {
+        let worst = tier.troubles.iter().max_by_key(|trouble| (trouble.reads, trouble.seconds));
+        let Some(trouble) = worst else { continue };
+        let effect = if trouble.reads { "reads of cold data are blocked" } else { "uploads of cold data have stopped" };
+        let nodes: Vec<&str> = tier.troubles.iter().map(|trouble| trouble.node.as_str()).collect();
+        let text = format!(
+            "pool {}: {} could not use bucket {} for the last {}, and {effect}: {}",
+            tier.pool,
+            names(&nodes),
+            tier.place,
+            in_words(trouble.seconds),
+            trouble.reason
+        );
+        let advice = "check that these hosts can reach the bucket and write to it, and that it has free space; XSAN \
+             retries automatically";
+        found.push(HealthCode::TIER_SILENT.problem(&tier.pool, text, advice));
+    }
 }
 
 #[cfg(test)]

@@ -4,10 +4,7 @@
 use super::Seen;
 use std::collections::BTreeMap;
 use xsan_api::text::{counted, names};
-use xsan_api::{
-    DeviceInfo, DiskHealth, DiskKind, HealthCode, ObjectKind, Problem, Severity, Smart, SmartState, command,
-    latency_in_words,
-};
+use xsan_api::{DiskHealth, DiskKind, HealthCode, ObjectKind, Problem, Smart, SmartState, command, latency_in_words};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::{BusyMinute, DiskErrors, DiskReport, Facts};
 use xsan_types::DeviceId;
@@ -123,66 +120,43 @@ pub(super) fn add_to(problems: &mut Vec<Problem>, seen: &Seen<'_>) {
             ),
             _ => format!("run `{}` to finish removing it", command!("device remove {}", device)),
         };
-        let is_reported =
-            |problem: &Problem| problem.code == HealthCode::DEVICE_SLOW && problem.concerns(ObjectKind::Device, device);
-        if let Some(why) = disk.slow.as_ref().filter(|_| !problems.iter().any(is_reported)) {
+        let is_slow = |it: &Problem| it.code == HealthCode::DEVICE_SLOW && it.concerns(ObjectKind::Device, device);
+        let is_reported = problems.iter().any(is_slow);
+        let mut add = |code: HealthCode, text: String, advice: String| {
+            problems.push(code.problem(node, text, advice).about(ObjectKind::Device, [device]));
+        };
+        if let Some(why) = disk.slow.as_ref().filter(|_| !is_reported) {
             let text = format!("device {device} of node {node} is much slower than its peers: {why}");
             let advice =
                 format!("check the disk, its cable and other programs that use it; to replace it: {}", replace());
-            problems.push(
-                Problem::new(HealthCode::DEVICE_SLOW, Severity::Warning, node, text, advice)
-                    .about(ObjectKind::Device, [device]),
-            );
+            add(HealthCode::DEVICE_SLOW, text, advice);
         }
         if let Some(errors) = disk.errors_in_words().filter(|_| growing.contains(device)) {
             let text = format!("the errors of device {device} of node {node} are growing: {errors}");
             let advice = format!("check the disk and its cable with `dmesg`; to replace it: {}", replace());
-            problems.push(
-                Problem::new(HealthCode::DEVICE_ERRORS, Severity::Warning, node, text, advice)
-                    .about(ObjectKind::Device, [device]),
-            );
+            add(HealthCode::DEVICE_ERRORS, text, advice);
         }
         let reason = smart.reason.as_deref().unwrap_or_default();
         match smart.state {
             SmartState::Failing => {
                 let text = format!("the SMART data of device {device} of node {node} predicts a failure: {reason}");
-                problems.push(
-                    Problem::new(HealthCode::DEVICE_FAILING, Severity::Warning, node, text, replace())
-                        .about(ObjectKind::Device, [device]),
-                );
+                add(HealthCode::DEVICE_FAILING, text, replace());
             }
             SmartState::Warning => {
                 let text = format!("the SMART data of device {device} of node {node} has a warning: {reason}");
                 let advice = format!("check the cooling of a hot disk; to replace a worn one: {}", replace());
-                problems.push(
-                    Problem::new(HealthCode::SMART_WARNING, Severity::Info, node, text, advice)
-                        .about(ObjectKind::Device, [device]),
-                );
+                add(HealthCode::SMART_WARNING, text, advice);
             }
             SmartState::NotChecked if smart.checked_millis.is_some() => unchecked.push(disk),
             SmartState::NotChecked | SmartState::Passed => {}
         }
     }
     problems.extend(not_checked(&unchecked));
-    problems.extend(without_io_uring(seen.facts));
+    problems.extend(without_io_uring(seen));
 }
 
-impl Seen<'_> {
-    /// Whether the shard index of a device cannot be used, although its disk works.
-    pub(super) fn has_failed_index(&self, device: &DeviceInfo) -> bool {
-        self.facts.reports().flat_map(|report| &report.failed_indexes).any(|failed| failed.to_string() == device.id)
-    }
-
-    /// Whether a device is offline because its disk has stalled.
-    pub(super) fn is_stalled(&self, device: &DeviceInfo) -> bool {
-        self.facts.reports().flat_map(|report| &report.stalled_devices).any(|stalled| stalled.to_string() == device.id)
-    }
-}
-
-fn without_io_uring(facts: &Facts) -> Option<Problem> {
-    let nodes = facts.nodes.iter().filter(|node| node.reported().is_some_and(|report| report.lacks_io_uring));
-    let nodes: Vec<String> = nodes.map(|node| node_name(&facts.view, node.id)).collect();
-    let nodes: Vec<&str> = nodes.iter().map(String::as_str).collect();
+fn without_io_uring(seen: &Seen<'_>) -> Option<Problem> {
+    let nodes = Vec::from_iter(seen.reports().filter(|(_, report)| report.lacks_io_uring).map(|(name, _)| name));
     let subject = match nodes[..] {
         [] => return None,
         [node] => node,
@@ -194,10 +168,7 @@ fn without_io_uring(facts: &Facts) -> Option<Problem> {
     );
     let advice = "allow io_uring (`sysctl kernel.io_uring_disabled=0`; in a container, also its seccomp profile), leave \
          XSAN_IO_BACKEND unset, and restart the daemon";
-    Some(
-        Problem::new(HealthCode::IO_URING_UNAVAILABLE, Severity::Info, subject, text, advice)
-            .about(ObjectKind::Node, &nodes),
-    )
+    Some(HealthCode::IO_URING_UNAVAILABLE.problem(subject, text, advice).about(ObjectKind::Node, &nodes))
 }
 
 /// One problem for all disks on which `smartctl` was tried in vain, because they usually share the cause.
@@ -209,7 +180,7 @@ fn not_checked(disks: &[&DiskHealth]) -> Option<Problem> {
     let text = format!("the SMART data of {count} on {} was not checked: {reason}", names(&nodes));
     let advice = "`xsan device health` shows the reason for each disk; the daemon needs the package smartmontools and the \
          rights of root, and tries again every 5 min";
-    Some(Problem::new(HealthCode::SMART_NOT_CHECKED, Severity::Info, subject, text, advice))
+    Some(HealthCode::SMART_NOT_CHECKED.problem(subject, text, advice))
 }
 
 #[cfg(test)]

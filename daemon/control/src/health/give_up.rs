@@ -1,11 +1,11 @@
 //! Advice for hosts and disks that will not return, and the pools that they leave too small (docs/design/disks.md#giving-up).
 
-use super::{Found, Seen, serves};
-use crate::headroom::{domains, misfit};
+use super::{Seen, serves};
+use crate::headroom::{domains, is_undersized};
 use crate::survival::offline::{names_of_away, offline_devices};
 use raft_meta::{MetaState, Pool, Volume};
 use xsan_api::text::counted;
-use xsan_api::{Advice, DeviceInfo, HealthCode, NodeStatus, command};
+use xsan_api::{Advice, DeviceInfo, HealthCode, NodeStatus, Problem, command};
 
 /// The command that gives up a node that is down.
 pub(super) fn node_command(node: &str) -> String {
@@ -33,11 +33,6 @@ fn accept_older_copy(node: &NodeStatus, device: &DeviceInfo) -> Option<String> {
     Some(format!("on {}, run `{}`", node.name, command!("device add {} --accept-data-loss", copy.path.display())))
 }
 
-/// Whether a pool has lost positions that the remaining devices cannot take.
-pub(super) fn is_undersized(view: &MetaState, pool: &Pool) -> bool {
-    !view.lost_targets(pool).is_empty() && misfit(view, pool).is_some()
-}
-
 /// Whether a node had data, and all of it was given up. Bringing it back restores none.
 pub(super) fn is_given_up(node: &NodeStatus) -> bool {
     node.devices.iter().any(|device| device.given_up)
@@ -62,7 +57,7 @@ impl Seen<'_> {
 
     /// The offline hosts and disks of a pool that were not given up.
     pub(super) fn awaited_by(&self, pool: &str) -> Vec<String> {
-        let view = &self.facts.view;
+        let view = self.view;
         let offline = view.pool_named(pool).into_iter().flat_map(|pool| offline_devices(self.facts, pool));
         names_of_away(self.facts, &offline.filter(|device| !view.is_given_up(*device)).collect())
     }
@@ -70,7 +65,7 @@ impl Seen<'_> {
     /// What to add to the advice of bringing hosts and disks back: the commands for those that are destroyed.
     pub(super) fn or_give_up(&self, is_meant: impl Fn(&DeviceInfo) -> bool) -> String {
         let (mut commands, mut copies) = (Vec::new(), String::new());
-        for node in self.nodes.iter().filter(|_| self.metadata_answers) {
+        for node in self.nodes.iter().filter(|_| self.facts.metadata_answers) {
             let needed = |device: &&DeviceInfo| !device.given_up && device.state != "empty" && is_meant(device);
             let mut devices = node.devices.iter().filter(needed);
             if node.state == "down" {
@@ -153,29 +148,27 @@ pub(super) fn cannot_store(view: &MetaState, pool: &Pool) -> bool {
     is_undersized(view, pool) && domains(view, pool) < pool.scheme.k()
 }
 
-impl Found {
-    /// Pools that have fewer failure domains left than their scheme has shards.
-    pub(super) fn undersized_pools(&mut self, seen: &Seen<'_>) {
-        let view = &seen.facts.view;
-        for pool in view.pools.values().filter(|pool| is_undersized(view, pool)) {
-            let (name, level, scheme) = (pool.name.as_str(), pool.failure_domain, pool.scheme);
-            let left = domains(view, pool);
-            let effect = match cannot_store(view, pool) {
-                true => "it cannot store data",
-                false => "its redundancy cannot be restored",
-            };
-            let text = format!(
-                "pool {name} needs {} with disks, but has {left}: {effect}",
-                counted(scheme.width(), level.to_string())
-            );
-            let smaller = next_step_to_delete(view, pool, left);
-            let advice = format!(
-                "add a disk to a host that has none (`{}`) or add a host (`xsan cluster token`), and the \
-                 rebuild starts automatically; or {smaller}",
-                super::classes::add_device(view, pool.name.as_str())
-            );
-            self.warn(HealthCode::POOL_UNDERSIZED, name, text, advice);
-        }
+/// Pools that have fewer failure domains left than their scheme has shards.
+pub(super) fn undersized_pools(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    let view = seen.view;
+    for pool in view.pools.values().filter(|pool| is_undersized(view, pool)) {
+        let (name, level, scheme) = (pool.name.as_str(), pool.failure_domain, pool.scheme);
+        let left = domains(view, pool);
+        let effect = match cannot_store(view, pool) {
+            true => "it cannot store data",
+            false => "its redundancy cannot be restored",
+        };
+        let text = format!(
+            "pool {name} needs {} with disks, but has {left}: {effect}",
+            counted(scheme.width(), level.to_string())
+        );
+        let smaller = next_step_to_delete(view, pool, left);
+        let advice = format!(
+            "add a disk to a host that has none (`{}`) or add a host (`xsan cluster token`), and the \
+             rebuild starts automatically; or {smaller}",
+            super::placement::add_device(view, pool.name.as_str())
+        );
+        found.push(HealthCode::POOL_UNDERSIZED.problem(name, text, advice));
     }
 }
 

@@ -4,7 +4,7 @@ use super::Seen;
 use raft_meta::NodeState;
 use std::collections::BTreeSet;
 use xsan_api::text::names;
-use xsan_api::{HealthCode, ObjectKind, Problem, Severity};
+use xsan_api::{HealthCode, ObjectKind, Problem};
 use xsan_cluster::maps::node_name;
 
 const RECOVER: &str = "stop the guests, stop the daemon on every host (`systemctl stop xsan`), and run `xsan cluster recover \
@@ -12,16 +12,11 @@ const RECOVER: &str = "stop the guests, stop the daemon on every host (`systemct
 
 /// The only problem that a halted host reports, because it cannot check anything else.
 pub(super) fn divergence(seen: &Seen<'_>) -> Option<Problem> {
-    seen.facts.nodes.iter().filter_map(|node| node.reported()).find(|report| report.has_diverged)?;
+    seen.reports().find(|(_, report)| report.has_diverged)?;
     let message = "the metadata has two different histories, probably because a host was restored from an image or a backup. \
          This host has stopped all I/O, so that neither history overwrites the other";
-    let problem = Problem::new(
-        HealthCode::METADATA_DIVERGED,
-        Severity::Error,
-        "metadata",
-        message.to_owned(),
-        format!("do not wipe any disk; {RECOVER}"),
-    );
+    let problem =
+        HealthCode::METADATA_DIVERGED.problem("metadata", message, format!("do not wipe any disk; {RECOVER}"));
     let problem = problem.about(ObjectKind::Pool, seen.pools.iter().map(|pool| &pool.name));
     Some(problem.about(ObjectKind::Volume, seen.volumes.iter().map(|volume| &volume.name)))
 }
@@ -31,8 +26,8 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     let voters = &seen.survival.quorum.voters;
     let nodes = || seen.facts.nodes.iter().filter(|node| voters.contains(&node.id));
     let behind = nodes().filter(|node| node.reported().is_some_and(|report| report.lacks_committed));
-    let behind: Vec<String> = behind.map(|node| node_name(&seen.facts.view, node.id)).collect();
-    if seen.metadata_answers || behind.len() * 2 <= voters.len() {
+    let behind: Vec<String> = behind.map(|node| node_name(seen.view, node.id)).collect();
+    if seen.facts.metadata_answers || behind.len() * 2 <= voters.len() {
         return;
     }
     let message = format!(
@@ -40,9 +35,8 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
          image or a backup. No leader is elected, so that no outdated data is served",
         behind.join(", ")
     );
-    let silent = Vec::from_iter(
-        nodes().filter(|node| node.reported().is_none()).map(|node| node_name(&seen.facts.view, node.id)),
-    );
+    let silent =
+        Vec::from_iter(nodes().filter(|node| node.reported().is_none()).map(|node| node_name(seen.view, node.id)));
     let advice = match silent.is_empty() {
         true => RECOVER.to_owned(),
         false => format!("start {}; if that is impossible, {RECOVER}", silent.join(", ")),
@@ -52,22 +46,20 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
             .clone_into(&mut symptom.message);
         symptom.advise(&advice);
     }
-    problems.push(
-        Problem::new(HealthCode::METADATA_ROLLED_BACK, Severity::Error, "metadata", message, advice)
-            .about(ObjectKind::Node, &behind),
-    );
+    problems
+        .push(HealthCode::METADATA_ROLLED_BACK.problem("metadata", message, advice).about(ObjectKind::Node, &behind));
 }
 
 /// Warns before guests wait for kept garbage. Corrects the advice for full pools, where deleting would not help.
 pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
-    let view = &seen.facts.view;
+    let view = seen.view;
     let is_short = seen.filling.iter().any(|pool| pool.is_full || pool.is_nearly_full());
     let unmet = seen.facts.reports().flat_map(|report| &report.unmet).filter_map(|node| view.node(*node));
     // A host that is up usually responds within a second.
     let unmet = unmet.filter(|node| is_short || node.state == NodeState::Down);
     let unmet = Vec::from_iter(BTreeSet::from_iter(unmet.map(|node| node.name.as_str())));
     // Without a quorum, the next lapse would end a confirmation.
-    if unmet.is_empty() || !seen.metadata_answers {
+    if unmet.is_empty() || !seen.facts.metadata_answers {
         return;
     }
     let nodes = names(&unmet);
@@ -96,6 +88,6 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     for problem in problems.iter_mut().filter(lacks_space) {
         problem.advise(format!("deleting frees no space now (HISTORY_UNCONFIRMED): {advice}"));
     }
-    let problem = Problem::new(HealthCode::HISTORY_UNCONFIRMED, Severity::Warning, "metadata", message, advice);
+    let problem = HealthCode::HISTORY_UNCONFIRMED.problem("metadata", message, advice);
     problems.push(problem.about(ObjectKind::Node, unmet));
 }

@@ -1,9 +1,9 @@
 //! Volumes that an import, a restore or a salvage has not finished writing, and the temporary volumes of benchmarks.
 
-use super::subject;
+use super::{Seen, of_volumes};
 use std::collections::BTreeMap;
 use xsan_api::text::counted;
-use xsan_api::{BENCHMARK, BENCHMARK_SETUP, HealthCode, ObjectKind, Problem, Severity, VolumeInfo};
+use xsan_api::{BENCHMARK, BENCHMARK_SETUP, HealthCode, Problem, VolumeInfo};
 
 /// Whether it is a temporary volume of `xsan bench`, which no guest uses.
 pub(super) fn is_benchmarks(volume: &VolumeInfo) -> bool {
@@ -11,8 +11,9 @@ pub(super) fn is_benchmarks(volume: &VolumeInfo) -> bool {
 }
 
 /// A note for each running operation, and a warning for each abandoned one. Benchmark volumes in the same state share one.
-pub fn problems(volumes: &[VolumeInfo]) -> Vec<Problem> {
-    let mut problems = Vec::new();
+pub(super) fn check(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    let volumes = seen.volumes;
+    let code = |is_running| if is_running { HealthCode::VOLUME_IMPORTING } else { HealthCode::VOLUME_INCOMPLETE };
     let mut benchmarks: BTreeMap<(&str, bool), Vec<&VolumeInfo>> = BTreeMap::new();
     let is_running = |volume: &VolumeInfo| volume.incomplete.as_ref().is_some_and(|mark| mark.running == Some(true));
     let has_benchmark = volumes.iter().any(|volume| is_benchmarks(volume) && is_running(volume));
@@ -23,7 +24,7 @@ pub fn problems(volumes: &[VolumeInfo]) -> Vec<Problem> {
             (BENCHMARK, Some(is_running)) => share(is_running),
             // A benchmark connects to each volume after creating it.
             (BENCHMARK_SETUP, _) if has_benchmark => share(true),
-            _ => problems.push(problem(is_running(volume), name, mark.describe(name), mark.advice(name))),
+            _ => found.push(code(is_running(volume)).problem(name, mark.describe(name), mark.advice(name))),
         }
     }
     for ((pool, is_running), group) in benchmarks {
@@ -34,19 +35,6 @@ pub fn problems(volumes: &[VolumeInfo]) -> Vec<Problem> {
                 (format!("an interrupted benchmark has left {volumes} in pool {pool}"), "run `xsan bench --clean`")
             }
         };
-        problems.push(
-            problem(is_running, subject(&group), message, advice.to_owned())
-                .about(ObjectKind::Volume, group.iter().map(|volume| &volume.name)),
-        );
+        found.push(of_volumes(code(is_running), &group, message, advice));
     }
-    problems
-}
-
-fn problem(is_running: bool, subject: &str, message: String, advice: String) -> Problem {
-    let (code, severity) = if is_running {
-        (HealthCode::VOLUME_IMPORTING, Severity::Info)
-    } else {
-        (HealthCode::VOLUME_INCOMPLETE, Severity::Warning)
-    };
-    Problem::new(code, severity, subject, message, advice)
 }

@@ -26,15 +26,10 @@ fn missing_keys(view: &MetaState) -> Vec<Problem> {
     let problem = |subject: &str, message| {
         let pools =
             view.pools.values().filter(|pool| !closed.is_empty() && view.flag(Target::Pool(pool.id), POOL_ENCRYPT));
-        Problem::new(
-            HealthCode::KEY_MISSING,
-            if closed.is_empty() { Severity::Warning } else { Severity::Error },
-            subject,
-            message,
-            SUPPLY_KEY,
-        )
-        .about(ObjectKind::Volume, &closed)
-        .about(ObjectKind::Pool, pools.map(|pool| &pool.name))
+        let severity = if closed.is_empty() { Severity::Warning } else { Severity::Error };
+        Problem::new(HealthCode::KEY_MISSING, severity, subject, message, SUPPLY_KEY)
+            .about(ObjectKind::Volume, &closed)
+            .about(ObjectKind::Pool, pools.map(|pool| &pool.name))
     };
     if let Some(why) = view.missing_key(None) {
         return vec![problem("cluster", format!("encrypted volumes cannot be used without the cluster key: {why}"))];
@@ -45,10 +40,8 @@ fn missing_keys(view: &MetaState) -> Vec<Problem> {
     };
     let of_node = |node: &raft_meta::Node| {
         let (name, why) = (node.name.as_str(), view.missing_key(Some(node.id))?);
-        Some(
-            problem(name, format!("node {name} lacks the cluster key, {effect}: {why}"))
-                .about(ObjectKind::Node, [name]),
-        )
+        let message = format!("node {name} lacks the cluster key, {effect}: {why}");
+        Some(problem(name, message).about(ObjectKind::Node, [name]))
     };
     view.data_nodes().filter_map(of_node).collect()
 }
@@ -69,9 +62,6 @@ fn plain_backups(view: &MetaState) -> impl Iterator<Item = Problem> {
             .into_iter()
             .filter(|id| plain::is_secret(view, *id) && !view.is_trashed(*id));
         let named = named.filter_map(|id| Some(&view.volume(id)?.name));
-        Some(
-            Problem::new(HealthCode::BACKUP_UNENCRYPTED, Severity::Warning, name.as_str(), message, advice)
-                .about(ObjectKind::Volume, named),
-        )
+        Some(HealthCode::BACKUP_UNENCRYPTED.problem(name, message, advice).about(ObjectKind::Volume, named))
     })
 }

@@ -1,17 +1,16 @@
 //! Problems and advice that follow from what survives (docs/design/management.md#survival).
 
 use super::give_up::{is_given_up, node_command};
-use super::links::advice_for;
-use super::{Found, Seen, subject, these};
+use super::links::{advice_for, causes};
+use super::{Seen, is_stalled, of_volumes, these};
 use crate::headroom::check_without;
 use crate::survival::links::broken_links;
 use crate::survival::offline::names_of_away;
 use crate::survival::{AtRisk, Verdict, data_loss};
 use raft_meta::detector::Reason;
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_api::text::in_words;
-use xsan_api::{Advice, Fate, HealthCode, NodeChange, NodeStatus, Severity, VolumeInfo};
-use xsan_api::{command, unusable_capacity};
+use xsan_api::text::{counted, in_words};
+use xsan_api::{Advice, Fate, HealthCode, NodeChange, NodeStatus, ObjectKind, Problem, VolumeInfo, command};
 use xsan_types::{DeviceId, NodeId, VolumeId};
 
 /// A node flaps if it failed so often within the time for which the detector remembers that.
@@ -30,7 +29,7 @@ fn without_timeout(reason: &str, is_in_maintenance: bool) -> &str {
 
 impl Seen<'_> {
     fn devices_of(&self, node: &NodeStatus) -> BTreeSet<DeviceId> {
-        self.facts.view.devices_of(NodeId(node.id)).map(|device| device.id).collect()
+        self.view.devices_of(NodeId(node.id)).map(|device| device.id).collect()
     }
 
     fn volumes_where(&self, test: impl Fn(&Verdict) -> bool) -> Vec<&VolumeInfo> {
@@ -60,7 +59,7 @@ impl Seen<'_> {
     /// The advice for the first of these nodes that runs, but has a broken link or a slow disk.
     pub(super) fn advice_for_running(&self, names: &[String]) -> Option<String> {
         let mut named = self.nodes.iter().filter(|node| names.contains(&node.name));
-        named.find_map(|node| advice_for(self.facts, NodeId(node.id)))
+        named.find_map(|node| advice_for(&causes(self.facts), &node.name))
     }
 
     /// Why a node is down, and what to do if it flaps. The detector holds such a node down although it runs.
@@ -74,7 +73,7 @@ impl Seen<'_> {
         let responds = self.facts.nodes.iter().any(|facts| facts.id.0 == node.id && facts.while_down.is_some());
         if downs < FLAPS_MIN {
             // Replacing it, or giving it up, would be wrong.
-            let is_returning = responds && !self.facts.view.is_left_out(NodeId(node.id)) && !is_given_up(node);
+            let is_returning = responds && !self.view.is_left_out(NodeId(node.id)) && !is_given_up(node);
             let wait =
                 "its daemon responds, so wait a minute for XSAN to mark it up; then check the node's log and network";
             return (reason.to_owned(), is_returning.then(|| wait.to_owned()));
@@ -91,7 +90,7 @@ impl Seen<'_> {
     }
 
     fn device(&self, id: &str) -> BTreeSet<DeviceId> {
-        self.facts.view.devices.keys().copied().filter(|device| device.to_string() == id).collect()
+        self.view.devices.keys().copied().filter(|device| device.to_string() == id).collect()
     }
 
     /// What giving up a device would lose, if anything.
@@ -120,7 +119,7 @@ impl Seen<'_> {
 /// The first step for most nodes that are down.
 fn restart_step(seen: &Seen<'_>) -> &'static str {
     // Only `xsan dev --processes` runs all nodes on one host.
-    match seen.facts.view.single_host {
+    match seen.view.single_host {
         true => "restart the node (`xsan node run --config FILE`, with the xsan.toml in its directory)",
         false => "restart the node (`systemctl restart xsan` on its host)",
     }
@@ -134,15 +133,14 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> Advice {
         return format!("run `{}`", command!("node start {}", name)).into();
     }
     let restart = restart_step(seen);
-    if !seen.metadata_answers {
+    if !seen.facts.metadata_answers {
         return Advice::steps(restart, "; it cannot be replaced or removed while the metadata has no quorum");
     }
     let (devices, replace, give_up) = (seen.devices_of(node), seen.replace_command(node), node_command(name));
     let is_unneeded = node.devices.iter().all(|device| device.given_up || device.state == "empty");
-    if seen.facts.view.is_left_out(NodeId(node.id)) {
+    if seen.view.is_left_out(NodeId(node.id)) {
         let remove = if is_unneeded { format!("`{}`", command!("node remove {}", name)) } else { give_up };
-        let view = &seen.facts.view;
-        let consent = match view.volumes.keys().any(|id| view.suspicion(*id).is_some()) {
+        let consent = match seen.view.volumes.keys().any(|id| seen.view.suspicion(*id).is_some()) {
             true => {
                 ". That discards any newer data of suspect volumes on those disks, so it needs --accept-data-loss (docs/recover/quorum.md)"
             }
@@ -199,13 +197,13 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> Advice {
 }
 
 /// What to do while the metadata has no quorum.
-pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> Advice {
+fn advice_for_quorum(seen: &Seen<'_>) -> Advice {
     let effect = "without quorum, open volumes keep working unless a host of their journal fails, new connections are \
          blocked, and the configuration cannot be changed";
     if !broken_links(seen.facts).is_empty() {
         return format!("repair the broken links, and start the hosts that are down; {effect}").into();
     }
-    let view = &seen.facts.view;
+    let view = seen.view;
     let is_shut_down = view.data_nodes().all(|node| view.maintenance(node.id).is_some());
     let cause = if is_shut_down { " (all are in maintenance mode, as after `xsan cluster shutdown`)" } else { "" };
     let rest = format!(
@@ -215,75 +213,98 @@ pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> Advice {
     Advice::steps("start the hosts that are down", rest)
 }
 
-impl Found {
-    /// Volumes that need offline devices, whether or not a request waits at the moment.
-    pub(super) fn unavailable_volumes(&mut self, seen: &Seen<'_>) {
-        let mut groups: BTreeMap<(&str, &BTreeSet<DeviceId>, usize), Vec<&VolumeInfo>> = BTreeMap::new();
-        for volume in seen.volumes.iter().filter(|volume| volume.redundancy != "lost") {
-            if let Some(verdict) = seen.survival.volumes.get(&VolumeId(volume.id)).filter(|it| it.needed_back > 0) {
-                groups.entry((&volume.pool, &verdict.waits_for, verdict.needed_back)).or_default().push(volume);
-            }
-        }
-        for ((_, devices, needed), group) in groups {
-            let names = names_of_away(seen.facts, devices);
-            let other_cause = seen.advice_for_running(&names);
-            let which = match needed {
-                _ if needed >= names.len() => names.join(", "),
-                1 => names.join(" or "),
-                _ => format!("{needed} of these ({})", names.join(", ")),
-            };
-            let (verb, names) = (if group.len() == 1 { "needs" } else { "need" }, names.join(", "));
-            let text = format!("{} {verb} {which}: I/O that needs the offline data is blocked", these(&group));
-            let advice = other_cause.unwrap_or_else(|| {
-                let give_up = seen.or_give_up(|device| devices.iter().any(|id| id.to_string() == device.id));
-                format!("bring {names} back online, and do not wipe their disks; waiting does not lose data{give_up}")
-            });
-            self.add(HealthCode::VOLUME_UNAVAILABLE, Severity::Error, subject(&group), text, advice)
-                .set(xsan_api::ObjectKind::Volume, group.iter().map(|volume| &volume.name))
-                .set(xsan_api::ObjectKind::Pool, [&group[0].pool]);
+/// Volumes that need offline devices, whether or not a request waits at the moment.
+pub(super) fn unavailable_volumes(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    let mut groups: BTreeMap<(&str, &BTreeSet<DeviceId>, usize), Vec<&VolumeInfo>> = BTreeMap::new();
+    for volume in seen.volumes.iter().filter(|volume| volume.redundancy != "lost") {
+        if let Some(verdict) = seen.survival.volumes.get(&VolumeId(volume.id)).filter(|it| it.needed_back > 0) {
+            groups.entry((&volume.pool, &verdict.waits_for, verdict.needed_back)).or_default().push(volume);
         }
     }
-
-    /// A pool promises redundancy, and the metadata has none.
-    pub(super) fn single_voter(&mut self, seen: &Seen<'_>) {
-        let voters = &seen.survival.quorum.voters;
-        let Some(voter) = seen.nodes.iter().find(|node| voters.len() == 1 && voters.contains(&NodeId(node.id))) else {
-            return;
+    for ((_, devices, needed), group) in groups {
+        let names = names_of_away(seen.facts, devices);
+        let other_cause = seen.advice_for_running(&names);
+        let which = match needed {
+            _ if needed >= names.len() => names.join(", "),
+            1 => names.join(" or "),
+            _ => format!("{needed} of these ({})", names.join(", ")),
         };
-        if seen.pools.iter().any(|pool| pool.tolerates > 0) {
-            let text = format!(
-                "{} is the only metadata voter: if it is lost, the cluster stops until you run `xsan cluster recover`",
-                voter.name
-            );
-            let members = seen.nodes.iter().filter(|node| node.state != "removed");
-            let advice = match members.map(|node| &node.host).collect::<BTreeSet<_>>().len() {
-                3.. => {
-                    "a host votes only if it is up and not drained (see `xsan node list`); XSAN adds voters once three hosts can vote, one of which may be a witness"
-                }
-                2 if seen.nodes.iter().any(|node| node.witness) => {
-                    "add a second host (`xsan cluster token`); the witness votes only beside two hosts"
-                }
-                1 => "add two more hosts (`xsan cluster token`); the metadata needs three to survive the loss of one",
-                _ => {
-                    "add a third host or a witness (`xsan cluster token`, docs/install/witness.md); with two hosts, guest I/O is also blocked while either \
-                 host is down"
-                }
-            };
-            self.add(HealthCode::SINGLE_VOTER, Severity::Info, &voter.name, text, advice);
-        }
+        let (verb, names) = (if group.len() == 1 { "needs" } else { "need" }, names.join(", "));
+        let text = format!("{} {verb} {which}: I/O that needs the offline data is blocked", these(&group));
+        let advice = other_cause.unwrap_or_else(|| {
+            let give_up = seen.or_give_up(|device| devices.iter().any(|id| id.to_string() == device.id));
+            format!("bring {names} back online, and do not wipe their disks; waiting does not lose data{give_up}")
+        });
+        let problem = of_volumes(HealthCode::VOLUME_UNAVAILABLE, &group, text, advice);
+        found.push(problem.about(ObjectKind::Pool, [&group[0].pool]));
     }
+}
 
-    /// Explains why a pool is nearly full although some of its devices are not.
-    pub(super) fn unusable_capacity(&mut self, seen: &Seen<'_>) {
-        for (pool, _) in seen.pools.iter().zip(seen.filling).filter(|(_, filling)| filling.is_nearly_full()) {
-            if let Some(text) = unusable_capacity(pool) {
-                let advice = format!(
-                    "add devices to the smaller {}s with `{}`",
-                    pool.failure_domain,
-                    super::classes::add_device(&seen.facts.view, &pool.name)
-                );
-                self.add(HealthCode::CAPACITY_UNUSABLE, Severity::Info, &pool.name, text, advice);
+/// A pool promises redundancy, and the metadata has none.
+pub(super) fn single_voter(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    let voters = &seen.survival.quorum.voters;
+    let Some(voter) = seen.nodes.iter().find(|node| voters.len() == 1 && voters.contains(&NodeId(node.id))) else {
+        return;
+    };
+    if seen.pools.iter().any(|pool| pool.tolerates > 0) {
+        let text = format!(
+            "{} is the only metadata voter: if it is lost, the cluster stops until you run `xsan cluster recover`",
+            voter.name
+        );
+        let members = seen.nodes.iter().filter(|node| node.state != "removed");
+        let advice = match members.map(|node| &node.host).collect::<BTreeSet<_>>().len() {
+            3.. => {
+                "a host votes only if it is up and not drained (see `xsan node list`); XSAN adds voters once three hosts can vote, one of which may be a witness"
             }
-        }
+            2 if seen.nodes.iter().any(|node| node.witness) => {
+                "add a second host (`xsan cluster token`); the witness votes only beside two hosts"
+            }
+            1 => "add two more hosts (`xsan cluster token`); the metadata needs three to survive the loss of one",
+            _ => {
+                "add a third host or a witness (`xsan cluster token`, docs/install/witness.md); with two hosts, guest I/O is also blocked while either \
+             host is down"
+            }
+        };
+        found.push(HealthCode::SINGLE_VOTER.problem(&voter.name, text, advice));
+    }
+}
+
+pub(super) fn stalled_pools(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    for pool in seen.pools.iter().filter(|pool| is_stalled(pool, seen.volumes)) {
+        let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.needed_back);
+        let limit = match pool.tolerates {
+            0 => "has no redundancy".to_owned(),
+            count => format!("tolerates only {}", counted(count, format!("failed {}", pool.failure_domain))),
+        };
+        let awaited = seen.awaited_by(name);
+        let has_given_up = !awaited.is_empty() && awaited != pool.away;
+        let which = match pool.away.len() {
+            _ if has_given_up && needed < awaited.len() => {
+                format!("at least {needed} of {}", awaited.join(", "))
+            }
+            _ if has_given_up => awaited.join(", "),
+            1 => "it".to_owned(),
+            count if needed < count => format!("at least {needed} of them"),
+            _ => "they".to_owned(),
+        };
+        let text = format!(
+            "pool {name} cannot reach {away} and {limit}: requests that need the offline data wait until {which} can be reached again"
+        );
+        let volumes = seen.volumes.iter().filter(|volume| volume.has_data_in(name));
+        let give_up = seen.or_give_up(|_| true);
+        let advice = format!("bring the offline hosts and disks back; waiting does not lose data{give_up}");
+        let problem = HealthCode::POOL_STALLED.problem(name, text, advice);
+        found.push(problem.about(ObjectKind::Volume, volumes.map(|volume| &volume.name)));
+    }
+}
+
+pub(super) fn silent_metadata(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    if !seen.facts.metadata_answers {
+        let text = "the metadata has no quorum: too few voters are reachable; this report may be out of date";
+        let advice = advice_for_quorum(seen);
+        // These cannot be opened.
+        let closed = seen.volumes.iter().filter(|volume| volume.engine.is_none()).map(|volume| &volume.name);
+        let problem = HealthCode::METADATA_SILENT.problem("metadata", text, advice);
+        found.push(problem.about(ObjectKind::Volume, closed));
     }
 }

@@ -1,34 +1,22 @@
 //! Hosts that would not survive a restart, and their HTTPS certificates (docs/design/hosts.md#restarts-and-new-addresses).
 
+use super::Seen;
 use xsan_api::text::time_of;
-use xsan_api::{HealthCode, ObjectKind, Problem, Severity};
-use xsan_cluster::report::{CertificateReport, CertificateState, Facts, Obstacle};
+use xsan_api::{HealthCode, Problem};
+use xsan_cluster::report::{CertificateReport, CertificateState, Obstacle};
 
 /// A certificate is reported in the last sixth of its lifetime, because automatic renewal usually begins in the last third.
 const EXPIRING_DIVISOR: u64 = 6;
 const EXPIRING_MILLIS_MAX: u64 = 14 * 86_400_000;
 
-pub(super) fn problems(facts: &Facts, now_millis: u64) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    for node in &facts.nodes {
-        let Some(report) = node.reported().and_then(|report| report.start.as_ref()) else { continue };
-        let Some(name) = facts.view.nodes.get(&node.id).map(|node| node.name.as_str()) else { continue };
-        let obstacles = report.obstacles.iter().map(|it| obstacle(name, it));
-        let certificates = report.certificates.iter().filter_map(|it| certificate(name, it, now_millis));
-        problems.extend(obstacles.chain(certificates).map(|problem| problem.about(ObjectKind::Node, [name])));
+pub(super) fn check(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    for (name, report) in seen.reports().filter_map(|(name, report)| Some((name, report.start.as_ref()?))) {
+        for Obstacle { cause, remedy } in &report.obstacles {
+            let message = format!("node {name} would not survive a restart: {cause}");
+            found.push(HealthCode::RESTART_BLOCKED.problem(name, message, format!("before you stop {name}, {remedy}")));
+        }
+        found.extend(report.certificates.iter().filter_map(|it| certificate(name, it, seen.now_millis)));
     }
-    problems
-}
-
-fn obstacle(name: &str, Obstacle { cause, remedy }: &Obstacle) -> Problem {
-    let message = format!("node {name} would not survive a restart: {cause}");
-    Problem::new(
-        HealthCode::RESTART_BLOCKED,
-        Severity::Warning,
-        name,
-        message,
-        format!("before you stop {name}, {remedy}"),
-    )
 }
 
 fn certificate(name: &str, CertificateReport { path, state }: &CertificateReport, now_millis: u64) -> Option<Problem> {
@@ -56,7 +44,7 @@ fn certificate(name: &str, CertificateReport { path, state }: &CertificateReport
         }
     };
     let advice = format!("{remedy}; {name} reads replaced files without a restart");
-    Some(Problem::new(code, Severity::Warning, name, format!("the HTTPS certificate of node {name} {fault}"), advice))
+    Some(code.problem(name, format!("the HTTPS certificate of node {name} {fault}"), advice))
 }
 
 /// Whether a certificate has expired, or should have been renewed by now.

@@ -1,7 +1,7 @@
 //! Suspect volumes: they may lack flushed writes although every read succeeds.
 
 use raft_meta::MetaState;
-use xsan_api::{HealthCode, Problem, Severity, VolumeInfo, command};
+use xsan_api::{HealthCode, Problem, VolumeInfo, command};
 
 /// Advice for a volume whose newer data would be discarded.
 pub fn salvage_first(name: &str) -> String {
@@ -23,7 +23,7 @@ pub(crate) fn describe(name: &str, reason: &str) -> String {
 }
 
 /// One error for each suspect volume.
-pub fn problems(volumes: &[VolumeInfo]) -> impl Iterator<Item = Problem> {
+pub(super) fn problems(volumes: &[VolumeInfo]) -> impl Iterator<Item = Problem> {
     volumes.iter().filter_map(|volume| {
         let (name, reason) = (&volume.name, volume.suspect.as_ref()?);
         let advice = match volume.held {
@@ -33,6 +33,6 @@ pub fn problems(volumes: &[VolumeInfo]) -> impl Iterator<Item = Problem> {
                 command!("volume clear-suspect {}", name)
             ),
         };
-        Some(Problem::new(HealthCode::VOLUME_SUSPECT, Severity::Error, name, describe(name, reason), advice))
+        Some(HealthCode::VOLUME_SUSPECT.problem(name, describe(name, reason), advice))
     })
 }

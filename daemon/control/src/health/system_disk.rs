@@ -1,7 +1,8 @@
 //! Problems of a host's system disk and of the metadata replica on it (docs/design/metadata.md#the-system-disk).
 
-use xsan_api::{HealthCode, ObjectKind, Problem, Severity};
-use xsan_cluster::report::{Facts, SystemDiskReport};
+use super::Seen;
+use xsan_api::{HealthCode, Problem, Severity};
+use xsan_cluster::report::SystemDiskReport;
 use xsan_types::format_bytes;
 
 const CONSEQUENCE: &str = "its metadata replica has stopped and does not vote, and its daemon cannot restart. Its guests \
@@ -15,28 +16,25 @@ fn disk_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
         let advice = format!(
             "on {name}, see `dmesg`, and repair the disk or its file system; the node then resumes automatically"
         );
-        return Some(Problem::new(HealthCode::SYSTEM_DISK_FAILED, Severity::Error, name, message, advice));
+        return Some(HealthCode::SYSTEM_DISK_FAILED.problem(name, message, advice));
     }
-    let (code, severity, message) = match report.low_space {
-        _ if report.replica.is_out_of_space => {
-            (HealthCode::SYSTEM_DISK_FULL, Severity::Error, format!("{disk} is full: {CONSEQUENCE}"))
-        }
-        Some((0, _)) => (
-            HealthCode::SYSTEM_DISK_FULL,
-            Severity::Warning,
-            format!("{disk} is full: its metadata replica is about to stop"),
-        ),
-        Some((free, total)) => {
-            let (free, total) = (format_bytes(free), format_bytes(total));
-            (HealthCode::SYSTEM_DISK_LOW, Severity::Warning, format!("{disk} has only {free} of {total} free"))
-        }
-        None => return None,
-    };
     let advice = format!(
         "on {name}, free space on that file system, but do not delete anything in {dir}; the node then \
-             resumes automatically"
+         resumes automatically"
     );
-    Some(Problem::new(code, severity, name, message, advice))
+    let full = |severity, effect| {
+        Problem::new(HealthCode::SYSTEM_DISK_FULL, severity, name, format!("{disk} is full: {effect}"), &advice)
+    };
+    if report.replica.is_out_of_space {
+        return Some(full(Severity::Error, CONSEQUENCE));
+    }
+    Some(match report.low_space? {
+        (0, _) => full(Severity::Warning, "its metadata replica is about to stop"),
+        (free, total) => {
+            let message = format!("{disk} has only {} of {} free", format_bytes(free), format_bytes(total));
+            HealthCode::SYSTEM_DISK_LOW.problem(name, message, advice)
+        }
+    })
 }
 
 fn replica_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
@@ -49,19 +47,17 @@ fn replica_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
     );
     let advice = "start the other hosts, and finish any upgrade in progress; if too many replicas are lost to reach \
              quorum, see docs/recover/metadata-replica.md for `xsan cluster recover`";
-    Some(Problem::new(HealthCode::REPLICA_DAMAGED, Severity::Warning, name, message, advice.to_owned()))
+    Some(HealthCode::REPLICA_DAMAGED.problem(name, message, advice))
 }
 
 /// Adds the problems of all system disks, and corrects other problems that are only their symptoms.
-pub fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
-    for node in &facts.nodes {
-        let Some(report) = node.reported().and_then(|report| report.system_disk.as_ref()) else { continue };
-        let Some(name) = facts.view.nodes.get(&node.id).map(|node| node.name.as_str()) else { continue };
+pub(super) fn check(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    for (name, report) in seen.reports().filter_map(|(name, report)| Some((name, report.system_disk.as_ref()?))) {
         let (disk, replica) = (disk_problem(report, name), replica_problem(report, name));
         let state = if report.replica.is_out_of_space { "is full" } else { "has failed" };
         let stopped = disk.as_ref().filter(|_| report.replica.is_out_of_space || report.replica.write_error.is_some());
         if let Some(cause) = stopped.or(replica.as_ref()) {
-            for symptom in problems.iter_mut() {
+            for symptom in &mut *found {
                 match symptom.code {
                     // The daemon runs: without its replica it only does not know where to send heartbeats.
                     HealthCode::NODE_DOWN if symptom.subject == name => {
@@ -78,6 +74,6 @@ pub fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
                 }
             }
         }
-        problems.extend(disk.into_iter().chain(replica).map(|problem| problem.about(ObjectKind::Node, [name])));
+        found.extend(disk.into_iter().chain(replica));
     }
 }

@@ -1,10 +1,11 @@
 //! Writes during an outage that find no space for their redundancy (docs/design/space.md#outages).
 
+use super::Seen;
 use crate::survival::offline::offline_devices;
 use raft_meta::{MetaState, Pool, UnprotectedWrites, Volume};
 use std::collections::BTreeMap;
 use xsan_api::text::names;
-use xsan_api::{HealthCode, ObjectKind, Problem, Severity, command};
+use xsan_api::{HealthCode, ObjectKind, Problem, command};
 use xsan_cluster::report::{Facts, Protection};
 use xsan_types::{Generation, VolumeId};
 
@@ -45,9 +46,8 @@ pub(super) fn advice_for_waiting(view: &MetaState, pool: &Pool) -> String {
 }
 
 /// For each pool, an error if data lacks its stand-ins, and one if writes wait for them.
-pub fn problems(facts: &Facts) -> Vec<Problem> {
-    let newest = newest(facts);
-    let mut problems = Vec::new();
+pub(super) fn check(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    let (facts, newest) = (seen.facts, newest(seen.facts));
     for pool in facts.view.pools.values().filter(|pool| facts.view.data_pool(pool.id).is_none()) {
         let name = &pool.name;
         let volumes = |is_affected: fn(&Protection) -> bool| {
@@ -55,10 +55,6 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
             let own = facts.view.volumes_in(pool.id).filter(|volume| !facts.view.is_trashed(volume.id));
             let affected: Vec<&str> = own.filter(applies).map(|volume| volume.name.as_str()).collect();
             (!affected.is_empty()).then(|| (names(&affected), affected))
-        };
-        let error = |code, affected: Vec<&str>, message, advice: String| {
-            let problem = Problem::new(code, Severity::Error, name.as_str(), message, advice);
-            problem.about(ObjectKind::Pool, [name]).about(ObjectKind::Volume, affected)
         };
         let remedy = remedy(&facts.view, pool);
         if let Some((volumes, affected)) = volumes(|known| known.unprotected > 0) {
@@ -79,7 +75,8 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
                 }
                 UnprotectedWrites::Wait => remedy,
             };
-            problems.push(error(HealthCode::WRITES_UNPROTECTED, affected, message, advice));
+            let problem = HealthCode::WRITES_UNPROTECTED.problem(name, message, advice);
+            found.push(problem.about(ObjectKind::Volume, affected));
         }
         if let Some((volumes, affected)) = volumes(|known| known.is_waiting) {
             let message = format!(
@@ -87,8 +84,8 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
                  writes to {volumes} are stopped"
             );
             let advice = advice_for_waiting(&facts.view, pool);
-            problems.push(error(HealthCode::WRITES_WAIT_FOR_REDUNDANCY, affected, message, advice));
+            let problem = HealthCode::WRITES_WAIT_FOR_REDUNDANCY.problem(name, message, advice);
+            found.push(problem.about(ObjectKind::Volume, affected));
         }
     }
-    problems
 }

@@ -3,7 +3,7 @@
 use super::{Seen, serves, these};
 use raft_meta::Volume;
 use xsan_api::text::{counted, in_words, names};
-use xsan_api::{HealthCode, NodeStatus, ObjectKind, Problem, Severity, VolumeInfo, command};
+use xsan_api::{HealthCode, NodeStatus, ObjectKind, Problem, VolumeInfo, command};
 use xsan_cluster::connectivity::throughput::{PAUSE_MAX, journal_bytes};
 use xsan_cluster::maps::{domain, node_name};
 use xsan_types::{NodeId, VolumeId, format_bytes};
@@ -13,20 +13,14 @@ const BYTES_PER_VOLUME: u64 = 4 * lsm_block::segment::SEGMENT_BYTES;
 /// A volume whose writes wait for space has a full journal, and a takeover stores all of that a second time before it is freed.
 const BYTES_PER_WAITING_VOLUME: u64 = 8 * BYTES_PER_VOLUME;
 
-pub(super) fn problems(seen: &Seen<'_>) -> Vec<Problem> {
-    let Some(witness) = seen.nodes.iter().find(|node| node.witness) else { return Vec::new() };
-    let problems = [
-        in_use(seen, witness),
-        too_small(seen, witness),
-        shared_domain(seen, witness),
-        slow_link(seen, witness),
-        single_copies(seen),
-    ];
-    problems.into_iter().flatten().collect()
+pub(super) fn check(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    let Some(witness) = seen.nodes.iter().find(|node| node.witness) else { return };
+    found.extend([in_use, too_small, shared_domain, slow_link].into_iter().filter_map(|check| check(seen, witness)));
+    found.extend(single_copies(seen));
 }
 
 fn in_use(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
-    let (view, name) = (&seen.facts.view, witness.name.as_str());
+    let (view, name) = (seen.view, witness.name.as_str());
     let uses_it = |volume: &Volume| {
         volume.register().set.iter().flat_map(|set| &set.members).any(|member| view.is_on_witness(member.device))
     };
@@ -40,13 +34,12 @@ fn in_use(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
     let advice = format!(
         "do not stop {name}; this ends by itself when both hosts are online, connected and not in maintenance mode"
     );
-    (serves(witness) && !volumes.is_empty())
-        .then(|| Problem::new(HealthCode::WITNESS_IN_USE, Severity::Info, name, message, advice))
+    (serves(witness) && !volumes.is_empty()).then(|| HealthCode::WITNESS_IN_USE.problem(name, message, advice))
 }
 
 fn too_small(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
     let name = witness.name.as_str();
-    let view = &seen.facts.view;
+    let view = seen.view;
     let bytes_in = |pool| match view.unprotected_writes(pool) {
         raft_meta::UnprotectedWrites::Wait => BYTES_PER_WAITING_VOLUME,
         _ => BYTES_PER_VOLUME,
@@ -63,7 +56,8 @@ fn too_small(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
         counted(open, "open volume")
     );
     let advice = format!("on {name}, run `xsan device add PATH`");
-    (is_needed(seen, witness) && capacity < needed).then(|| insufficient(name, message, advice))
+    (is_needed(seen, witness) && capacity < needed)
+        .then(|| HealthCode::WITNESS_INSUFFICIENT.problem(name, message, advice))
 }
 
 /// Whether journals would move to the witness if a host failed.
@@ -73,7 +67,7 @@ fn is_needed(seen: &Seen<'_>, witness: &NodeStatus) -> bool {
 
 /// Names the host whose guests would pause longest.
 fn slow_link(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
-    let (view, name) = (&seen.facts.view, witness.name.as_str());
+    let (view, name) = (seen.view, witness.name.as_str());
     let pauses = seen.facts.nodes.iter().filter_map(|node| {
         let rate = node.report.as_ref()?.links.slow_witness_rate?.max(1);
         Some((journal_bytes(view, node.id).div_ceil(rate), rate, node.id))
@@ -92,13 +86,11 @@ fn slow_link(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
         "give the witness a link of more than {}; a planned stop after `xsan node maintenance` copies no journal",
         megabits(bytes / PAUSE_MAX.as_secs())
     );
-    let problem = Problem::new(HealthCode::WITNESS_LINK_SLOW, Severity::Warning, name, message, advice)
-        .about(ObjectKind::Node, [name]);
-    is_needed(seen, witness).then_some(problem)
+    is_needed(seen, witness).then(|| HealthCode::WITNESS_LINK_SLOW.problem(name, message, advice))
 }
 
 fn shared_domain(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
-    let (view, name) = (&seen.facts.view, witness.name.as_str());
+    let (view, name) = (seen.view, witness.name.as_str());
     let own = view.devices_of(NodeId(witness.id)).next()?;
     let level_of = |pool: &raft_meta::Pool| match view.zones_of(pool.id).is_empty() {
         true => pool.failure_domain,
@@ -115,16 +107,11 @@ fn shared_domain(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
     );
     let advice =
         format!("stop it, run `{}`, and join a witness with another --{level}", command!("node remove {}", name));
-    Some(insufficient(name, message, advice))
-}
-
-fn insufficient(name: &str, message: String, advice: String) -> Problem {
-    Problem::new(HealthCode::WITNESS_INSUFFICIENT, Severity::Warning, name, message, advice)
-        .about(ObjectKind::Node, [name])
+    Some(HealthCode::WITNESS_INSUFFICIENT.problem(name, message, advice))
 }
 
 fn single_copies(seen: &Seen<'_>) -> Option<Problem> {
-    let view = &seen.facts.view;
+    let view = seen.view;
     let volumes: Vec<&VolumeInfo> =
         seen.volumes.iter().chain(seen.trash).filter(|it| it.single_copy_bytes > Some(0)).collect();
     let amount = |it: &&VolumeInfo| {
@@ -132,11 +119,10 @@ fn single_copies(seen: &Seen<'_>) -> Option<Problem> {
         format!("{} of {}{clones}", format_bytes(it.single_copy_bytes.unwrap_or(0)), it.name)
     };
     let amounts: Vec<String> = volumes.iter().map(amount).collect();
-    let message =
-        format!("some data has only one copy: {}", names(&amounts.iter().map(String::as_str).collect::<Vec<_>>()));
+    let message = format!("some data has only one copy: {}", names(&amounts));
     let advice = "keep the online hosts running until the data is repaired; `xsan volume list` shows the amount of each \
          volume that is not in the trash, and the host that lacks it";
-    let problem = Problem::new(HealthCode::SINGLE_COPY, Severity::Warning, super::subject(&volumes), message, advice);
+    let problem = HealthCode::SINGLE_COPY.problem(super::subject(&volumes), message, advice);
     let listed = volumes.iter().filter(|volume| !view.is_trashed(VolumeId(volume.id)));
     (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, listed.map(|volume| &volume.name)))
 }

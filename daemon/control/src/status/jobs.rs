@@ -4,7 +4,10 @@ use lsm_block::segment::SEGMENT_BYTES;
 use raft_meta::Job;
 use std::collections::BTreeMap;
 use xsan_api::text::{in_words, names};
-use xsan_api::{EngineStatus, JobStatus, MoveStatus, NodeStatus, Rebuild, RepairWait, TierInfo, VolumeInfo, command};
+use xsan_api::{
+    Encryption, EncryptionState, JobStatus, MoveStatus, NodeStatus, PoolMove, Rebuild, RepairWait, TierInfo,
+    VolumeInfo, command,
+};
 use xsan_cluster::report::Facts;
 use xsan_types::{VolumeId, format_bytes};
 
@@ -12,86 +15,49 @@ use xsan_types::{VolumeId, format_bytes};
 const UNPLANNED: &str = "no destination has been chosen for the data yet; if this persists, see `xsan health`";
 
 /// The jobs that run, wait or are paused.
-pub(super) fn of_cluster(
+pub(super) fn list(
     facts: &Facts,
     moves: &[MoveStatus],
     nodes: &[NodeStatus],
     volumes: &[VolumeInfo],
     tiers: &[TierInfo],
 ) -> Vec<JobStatus> {
-    let engine = |volume: &VolumeInfo| facts.volume(VolumeId(volume.id)).map(|report| report.engine.clone());
-    list(moves, nodes, volumes, tiers, |job| facts.view.is_paused(job), &engine)
-}
-
-/// The jobs as far as these statuses tell: they omit the engines of volumes that are open only for background work.
-pub fn all(
-    moves: &[MoveStatus],
-    nodes: &[NodeStatus],
-    volumes: &[VolumeInfo],
-    tiers: &[TierInfo],
-    paused: impl Fn(Job) -> bool,
-) -> Vec<JobStatus> {
-    list(moves, nodes, volumes, tiers, paused, &|volume| volume.engine.clone())
-}
-
-fn list(
-    moves: &[MoveStatus],
-    nodes: &[NodeStatus],
-    volumes: &[VolumeInfo],
-    tiers: &[TierInfo],
-    paused: impl Fn(Job) -> bool,
-    engine: &dyn Fn(&VolumeInfo) -> Option<EngineStatus>,
-) -> Vec<JobStatus> {
-    let pause = |job: JobStatus, of: Job| match paused(of) {
+    let pause = |job: JobStatus, of: Job| match facts.view.is_paused(of) {
         true => {
             let reason = Some(format!("resume with `{}`", command!("job resume {}", of)));
             JobStatus { state: "paused".into(), reason, rate: None, eta_seconds: None, ..job }
         }
         false => job,
     };
-    let rebuilds = nodes.iter().filter_map(|node| rebuild(node, moves));
-    let drains = nodes.iter().filter_map(|node| drain(node, moves)).map(|job| pause(job, Job::Moves));
-    // A rebuild that runs goes on: data is less safe until it is done.
-    let moves = moves
-        .iter()
-        .map(|reported| if reported.is_rebuilt { moving(reported) } else { pause(moving(reported), Job::Moves) });
-    let scrubs = nodes.iter().filter_map(scrub).chain(cold_scrub(tiers)).map(|job| pause(job, Job::Scrub));
-    let of_volumes = |job: fn(&VolumeInfo) -> Option<JobStatus>| {
-        volumes.iter().filter_map(move |volume| Some(unless_blocked(job(volume)?, volume, engine(volume))))
-    };
-    let changes = [super::pool_moves::job, flatten, super::encryption::job].into_iter().flat_map(of_volumes);
-    let changes = changes.chain(tiers.iter().filter_map(|tier| recall(tier, volumes)));
-    moves
-        .chain(rebuilds)
-        .chain(drains)
-        .chain(changes)
-        .chain(repairs(volumes))
-        .chain(checks(volumes))
-        .chain(scrubs)
-        .chain(cleaning(volumes))
-        .collect()
+    // A rebuild that runs cannot be paused: data is less safe until it is done.
+    let of_move = |it: &MoveStatus| if it.is_rebuilt { moving(it) } else { pause(moving(it), Job::Moves) };
+    let mut jobs = Vec::from_iter(moves.iter().map(of_move));
+    jobs.extend(nodes.iter().filter_map(|node| rebuild(node, moves)));
+    jobs.extend(nodes.iter().filter_map(|node| drain(node, moves)).map(|job| pause(job, Job::Moves)));
+    for job in [change_pool, flatten, encrypt] {
+        jobs.extend(volumes.iter().filter_map(|volume| Some(unless_blocked(facts, job(volume)?, volume))));
+    }
+    jobs.extend(tiers.iter().filter_map(|tier| recall(tier, volumes)));
+    jobs.extend(repairs(volumes));
+    jobs.extend(checks(volumes));
+    jobs.extend(nodes.iter().filter_map(scrub).chain(cold_scrub(tiers)).map(|job| pause(job, Job::Scrub)));
+    jobs.extend(cleaning(volumes));
+    jobs
 }
 
 fn moving(reported: &MoveStatus) -> JobStatus {
-    let what = if reported.is_rebuilt { "rebuild" } else { "move" };
+    let subject = format!("pool {}, device {:.8} of {}", reported.pool, reported.device, reported.node);
+    let reason = match (&reported.waits_for, &reported.remedy) {
+        (Some(reason), Some(remedy)) => Some(format!("{reason}; {remedy}")),
+        (Some(reason), None) => Some(reason.clone()),
+        (None, _) => reported.priority_note(),
+    };
     JobStatus {
-        job: what.into(),
-        subject: format!(
-            "pool {}, device {} of {}",
-            reported.pool,
-            reported.device.get(..8).unwrap_or(&reported.device),
-            reported.node
-        ),
-        state: if reported.waits_for.is_some() { "waits" } else { "runs" }.into(),
         done_bytes: Some(reported.done_bytes),
         total_bytes: Some(reported.total_bytes).filter(|bytes| *bytes > 0),
         rate: Some(reported.rate).filter(|rate| *rate > 0),
         eta_seconds: reported.eta_seconds,
-        reason: match (&reported.waits_for, &reported.remedy) {
-            (Some(reason), Some(remedy)) => Some(format!("{reason}; {remedy}")),
-            (Some(reason), None) => Some(reason.clone()),
-            (None, _) => reported.priority_note(),
-        },
+        ..job(if reported.is_rebuilt { "rebuild" } else { "move" }, subject, reported.waits_for.is_some(), reason)
     }
 }
 
@@ -109,9 +75,10 @@ fn obstacle(volume: &VolumeInfo) -> Option<String> {
 }
 
 /// A job that copies the data of a volume needs an owner, and all of that data.
-fn unless_blocked(job: JobStatus, volume: &VolumeInfo, engine: Option<EngineStatus>) -> JobStatus {
-    let wait = match engine {
-        Some(engine) => engine.copy_waits_for,
+fn unless_blocked(facts: &Facts, job: JobStatus, volume: &VolumeInfo) -> JobStatus {
+    // The status omits the engine of a volume that is open only for background work.
+    let wait = match facts.volume(VolumeId(volume.id)) {
+        Some(owner) => owner.engine.copy_waits_for.clone(),
         None if volume.redundancy == "lacking" => Some("hosts or disks are offline or full; see `xsan health`".into()),
         None => Some("it is queued: idle volumes are opened a few at a time".into()),
     };
@@ -142,6 +109,29 @@ fn rebuild(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
 fn drain(node: &NodeStatus, moves: &[MoveStatus]) -> Option<JobStatus> {
     let is_wanted = node.rebuild != Some(Rebuild::Runs) && node.devices.iter().any(|device| device.state == "leaving");
     (is_wanted && moves.is_empty()).then(|| job("move", format!("node {}", node.name), true, Some(UNPLANNED.into())))
+}
+
+fn change_pool(volume: &VolumeInfo) -> Option<JobStatus> {
+    let PoolMove { from, total_bytes, left_bytes, rate, eta_seconds, waits_for } = volume.pool_move.clone()?;
+    let subject = format!("volume {} from {} to {}", volume.name, from.join(", "), volume.pool);
+    let total_bytes = total_bytes.filter(|_| waits_for.is_none());
+    Some(JobStatus {
+        done_bytes: total_bytes.zip(left_bytes).map(|(total, left)| total - left),
+        total_bytes: total_bytes.filter(|total| *total > 0),
+        rate: rate.filter(|_| waits_for.is_none()),
+        eta_seconds,
+        ..job("change-pool", subject, waits_for.is_some(), waits_for)
+    })
+}
+
+fn encrypt(volume: &VolumeInfo) -> Option<JobStatus> {
+    let Encryption { state, plain_bytes, waits_for, .. } = volume.encryption.clone();
+    let bytes = volume.live_bytes.zip(plain_bytes).filter(|(live, _)| *live > 0 && waits_for.is_none());
+    (state == EncryptionState::Encrypting).then(|| JobStatus {
+        done_bytes: bytes.map(|(live, plain)| live.saturating_sub(plain)),
+        total_bytes: bytes.map(|(live, _)| live),
+        ..job("encrypt", format!("volume {}", volume.name), waits_for.is_some(), waits_for)
+    })
 }
 
 fn flatten(volume: &VolumeInfo) -> Option<JobStatus> {
@@ -228,10 +218,7 @@ fn scrub(node: &NodeStatus) -> Option<JobStatus> {
         done_bytes: Some(report.done_bytes),
         total_bytes: Some(report.total_bytes),
         rate: report.rate,
-        // Older releases report only the rate.
-        eta_seconds: report
-            .eta_seconds
-            .or_else(|| report.total_bytes.saturating_sub(report.done_bytes).checked_div(report.rate?)),
+        eta_seconds: report.eta_seconds,
         ..job("scrub", format!("node {}", node.name), false, None)
     })
 }
@@ -254,25 +241,9 @@ mod tests {
     #[test]
     fn cold_data_that_comes_back_is_a_job_until_all_is_here() {
         let jobs = |cold_after_seconds, live_bytes| {
-            let tier = TierInfo {
-                pool: "p".into(),
-                place: "s3://b".into(),
-                cold_after_seconds,
-                is_unshared: false,
-                bytes: live_bytes,
-                live_bytes,
-                unknown: Vec::new(),
-                scrub: Default::default(),
-                snapshots: 0,
-                clones: Vec::new(),
-                kept_for: Vec::new(),
-                recall_reads: 0,
-                requests: xsan_tier::Requests::default(),
-                troubles: Vec::new(),
-                lost: Vec::new(),
-            };
-            all(&[], &[], &[], &[tier], |_| false).len()
+            let tier = TierInfo { cold_after_seconds, bytes: live_bytes, live_bytes, ..TierInfo::default() };
+            recall(&tier, &[]).is_some()
         };
-        assert_eq!([jobs(60, 4096), jobs(0, 4096), jobs(0, 0)], [0, 1, 0]);
+        assert_eq!([jobs(60, 4096), jobs(0, 4096), jobs(0, 0)], [false, true, false]);
     }
 }

@@ -1,18 +1,13 @@
 //! The status of a cluster, computed from the facts on every request. Nothing is repeated from an earlier answer.
 
 mod conditions;
-mod encryption;
-mod incomplete;
-pub mod jobs;
+mod jobs;
 mod moves;
 mod nodes;
-mod one_volume;
 mod overview;
 mod parents;
-mod pool_moves;
 mod pools;
-mod priority;
-mod repair;
+mod rewrites;
 #[cfg(test)]
 mod tests;
 pub mod tiers;
@@ -20,7 +15,7 @@ mod trash;
 mod volumes;
 
 pub use conditions::apply_problems;
-pub use one_volume::volume_details;
+pub(crate) use moves::priority;
 pub use overview::overview;
 pub use trash::trash_condition;
 pub use volumes::doubts;
@@ -31,13 +26,12 @@ use crate::survival::assess_for_status;
 use moves::move_statuses;
 use nodes::{add_rebuilds, node_status};
 use pools::{filling, pool_statuses};
-use raft_meta::Job;
 use std::path::Path;
 use volumes::volume_infos;
-use xsan_api::{ClusterStatus, Event, NodeStatus, ProcessCounters};
+use xsan_api::{ClusterStatus, Event, NodeStatus, ProcessCounters, VolumeDetails};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::Known;
-use xsan_cluster::report::{Facts, KeptOut};
+use xsan_cluster::report::Facts;
 use xsan_cluster::reserve::Usage;
 
 /// What a status is computed from.
@@ -59,6 +53,23 @@ pub fn cluster_status(observed: &Observation<'_>) -> ClusterStatus {
     compute(observed, Scope::Cluster)
 }
 
+/// The status of one volume. `facts` must cover the volume and its origins. Returns `None` if no volume has this name.
+///
+/// The condition `POOL_FULL` needs the facts of all volumes for a confirmation, because their garbage counts as free space.
+pub fn volume_details(facts: &Facts, name: &str, now_millis: u64, nbd_socket: &Path) -> Option<VolumeDetails> {
+    let view = &facts.view;
+    let pool = view.pools.get(&view.volume_named(name)?.pool)?;
+    let status = compute(&Observation { facts, events: &[], now_millis, nbd: &[], nbd_socket }, Scope::Volumes);
+    let redundant = view.pools.values().find(|pool| pool.scheme.tolerates() > 0);
+    Some(VolumeDetails {
+        pool_usable_bytes: status.pool(pool.name.as_str()).ok()?.room.usable_bytes,
+        volume: status.volumes.into_iter().find(|volume| volume.name == name)?,
+        pool_tolerates: pool.scheme.tolerates(),
+        redundant_pool: redundant.map(|pool| pool.name.to_string()),
+        nodes: facts.nodes.len(),
+    })
+}
+
 fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
     let &Observation { facts, events, now_millis, nbd, nbd_socket } = observed;
     let view = &facts.view;
@@ -75,18 +86,12 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
     let pools = pool_statuses(facts, &known, &survival, volumes, trash, &rooms, &usage);
     let filling: Vec<Filling<'_>> =
         view.pools.values().zip(&rooms).map(|(pool, room)| filling(facts, pool, room, &usage)).collect();
-    let moves = priority::add_to(facts, move_statuses(facts, &known, &survival));
-    let paused: Vec<Job> =
-        [Job::Moves, Job::Scrub, Job::Fetch].into_iter().filter(|job| facts.view.is_paused(*job)).collect();
-    let kept_out: Vec<(&str, &KeptOut)> = facts
-        .reports()
-        .flat_map(|report| &report.kept_out)
-        .filter_map(|kept_out| Some((view.volume(kept_out.volume)?.name.as_str(), kept_out)))
-        .collect();
+    let moves = move_statuses(facts, &known, &survival);
     let tiers = tiers::infos(facts);
     let problems = health::diagnose(&Seen {
         scope,
         facts,
+        view,
         survival: &survival,
         events,
         nodes: &nodes,
@@ -95,15 +100,11 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
         volumes,
         trash,
         moves: &moves,
-        paused: &paused,
         tiers: &tiers,
-        kept_out: &kept_out,
-        reservable: xsan_api::Reservable::of(view),
-        metadata_answers: facts.metadata_answers,
         now_millis,
     });
     let backup_schedules = backups::status::infos(view, now_millis);
-    let mut jobs = jobs::of_cluster(facts, &moves, &nodes, &with_trash, &tiers);
+    let mut jobs = jobs::list(facts, &moves, &nodes, &with_trash, &tiers);
     jobs.extend(backups::status::jobs(facts, &backup_schedules, now_millis));
     let mut volumes = with_trash;
     volumes.truncate(named);

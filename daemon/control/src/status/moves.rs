@@ -2,10 +2,12 @@
 
 use crate::survival::Survival;
 use crate::survival::offline::{
-    has_too_few_shards, is_away, is_stranded, names_of_away, names_of_nodes, offline_devices,
+    has_too_few_shards, is_away, is_stranded, names_of_away, names_of_nodes, offline_among, offline_devices,
+    opening_waits_for,
 };
 use lsm_block::volume::STRANDED;
-use raft_meta::{Job, Pool, Volume};
+use raft_meta::options::{REBUILD_PRIORITY, Target};
+use raft_meta::{Job, MetaState, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_api::{EngineStatus, HealthCode, MoveStatus, command};
 use xsan_cluster::capacity::Room;
@@ -14,7 +16,7 @@ use xsan_cluster::redundancy::{Condition, Known, lacks_nothing_at};
 use xsan_cluster::report::{BackfillReport, Facts};
 use xsan_cluster::reserve::{Limit, Usage};
 use xsan_placement::DeviceState;
-use xsan_types::{DeviceId, format_bytes};
+use xsan_types::{DeviceId, PoolId, format_bytes};
 
 const ADD_SPACE: &str = "add a host, add a device to each full host (`xsan device add PATH`), or delete data";
 
@@ -33,6 +35,11 @@ struct Moves<'a> {
     facts: &'a Facts,
     known: &'a Known<'a>,
     survival: &'a Survival,
+}
+
+/// The value of a pool's option `rebuild-priority`.
+pub(crate) fn priority(view: &MetaState, pool: PoolId) -> String {
+    REBUILD_PRIORITY.definition().format(view.option(Target::Pool(pool), REBUILD_PRIORITY), view)
 }
 
 /// One status for each device that a pool is leaving, and for each journal that is left on an emptied device.
@@ -54,20 +61,16 @@ impl Moves<'_> {
     fn status(&self, pool: &Pool, device: DeviceId, wait: Option<Wait>) -> MoveStatus {
         let view = &self.facts.view;
         let (waits_for, remedy) = wait.map_or((None, None), |wait| (Some(wait.reason), wait.remedy));
+        let is_throttled = self.facts.reports().any(|report| report.throttled_pools.contains(&pool.id));
         MoveStatus {
             pool: pool.name.to_string(),
             device: device.to_string(),
             node: view.devices.get(&device).map_or_else(|| REMOVED.into(), |record| node_name(view, record.node)),
-            done_bytes: 0,
-            total_bytes: 0,
-            rate: 0,
-            eta_seconds: None,
+            gives_way: is_throttled && waits_for.is_none() && !view.prefers_redundancy(pool.id),
+            priority: Some(priority(view, pool.id)),
             waits_for,
             remedy,
-            lacks_room: false,
-            is_rebuilt: false,
-            gives_way: false,
-            priority: None,
+            ..MoveStatus::default()
         }
     }
 
@@ -148,14 +151,11 @@ impl Moves<'_> {
         if !self.known.is_lost(volume) || self.known.is_served(volume) {
             return self.obstacle(volume)?.remedy;
         }
+        let (restore, delete) = (command!("volume restore {}", name), command!("volume delete {} --now", name));
+        let salvage = command!("volume salvage {} {}-salvaged", name, name);
         let steps = match self.facts.view.is_trashed(volume.id) {
-            true => format!("restore it (`{}`), then salvage and delete it", command!("volume restore {}", name)),
-            false => format!(
-                "copy its data with `{}`, check the copy, then run \
-                 `{}`",
-                command!("volume salvage {} {}-salvaged", name, name),
-                command!("volume delete {} --now", name)
-            ),
+            true => format!("restore it (`{restore}`), then salvage and delete it"),
+            false => format!("copy its data with `{salvage}`, check the copy, then run `{delete}`"),
         };
         Some(format!("volume {name} is lost; if it does not open, {steps}"))
     }
@@ -242,18 +242,14 @@ impl Moves<'_> {
         let (facts, view, name) = (self.facts, &self.facts.view, &volume.name);
         let wait = |reason, remedy| Some(Wait { reason, remedy });
         if view.is_held(volume.id) {
-            let remedy = match view.is_trashed(volume.id) {
-                true => format!(
-                    "it is in the trash: run `{}`, and follow the advice for VOLUME_SUSPECT",
-                    command!("volume restore {}", name)
-                ),
-                false => "follow the advice for VOLUME_SUSPECT".to_owned(),
-            };
+            let restore = format!("it is in the trash: run `{}`, and ", command!("volume restore {}", name));
+            let first = if view.is_trashed(volume.id) { restore.as_str() } else { "" };
+            let remedy = format!("{first}follow the advice for VOLUME_SUSPECT");
             return wait(format!("a cluster recovery keeps volume {name} closed"), Some(remedy));
         }
-        if let Some(verdict) = self.survival.volumes.get(&volume.id).filter(|verdict| verdict.needed_back > 0) {
-            let names = names_of_away(facts, &verdict.waits_for).join(", ");
-            return wait(format!("volume {name} needs {names}"), self.bring_back(&verdict.waits_for));
+        if let Some(needed) = self.survival.needed_by(volume.id) {
+            let names = names_of_away(facts, needed).join(", ");
+            return wait(format!("volume {name} needs {names}"), self.bring_back(needed));
         }
         if is_stranded(facts, volume.id) {
             return wait(format!("volume {name}: {STRANDED}"), Some("follow the advice for VOLUME_WAITS".to_owned()));
@@ -261,14 +257,13 @@ impl Moves<'_> {
         if self.known.is_served(volume) {
             return None;
         }
-        let delay = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume.id).cloned());
+        let delay = opening_waits_for(facts, volume.id).cloned();
         let fault = || match self.known.condition(volume) {
             Condition::Closed(fault) if !fault.is_lost => Some(fault.why),
             _ => None,
         };
         if let Some(why) = delay.or_else(fault) {
-            let pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
-            let offline = pools.flat_map(|pool| offline_devices(facts, pool)).collect();
+            let offline = offline_among(facts, view.pools_of(volume));
             let remedy = self.bring_back(&offline).unwrap_or_else(|| "follow the advice for VOLUME_WAITS".to_owned());
             return wait(format!("volume {name} cannot be opened: {why}"), Some(remedy));
         }
@@ -278,18 +273,11 @@ impl Moves<'_> {
     }
 }
 
-/// Of the volumes of a pool that have an owner.
-fn engines<'a>(facts: &'a Facts, pool: &'a Pool) -> impl Iterator<Item = &'a EngineStatus> {
-    let is_own = |id| facts.view.volume(id).is_some_and(|volume| volume.pool == pool.id);
-    facts
-        .reports()
-        .flat_map(|report| &report.volumes)
-        .filter(move |(id, _)| is_own(**id))
-        .map(|(_, reported)| &reported.engine)
-}
-
+/// The engines of a pool's volumes that have degraded segments.
 fn repairing<'a>(facts: &'a Facts, pool: &'a Pool) -> impl Iterator<Item = &'a EngineStatus> {
-    engines(facts, pool).filter(|engine| engine.segments_with_holes > 0)
+    let is_own = |id| facts.view.volume(id).is_some_and(|volume| volume.pool == pool.id);
+    let served = facts.reports().flat_map(|report| &report.volumes).filter(move |(id, _)| is_own(**id));
+    served.map(|(_, reported)| &reported.engine).filter(|engine| engine.segments_with_holes > 0)
 }
 
 /// Whether there is something to repair in a pool, and none of it can be.

@@ -1,43 +1,46 @@
 //! The status of volumes: their redundancy, who serves them, and why one is not served.
 
-use super::encryption::encryption;
 use super::parents::{in_trash, inherit_redundancy};
-use super::pool_moves::pool_move;
-use super::repair::RepairFacts;
+use super::rewrites::{encryption, pool_move};
+use crate::headroom::is_undersized;
 use crate::survival::offline::{
-    Away, damaged_devices, name_of_removed, names_of_away, names_of_nodes, offline_devices,
+    damaged_devices, name_of_removed, names_of_away, names_of_nodes, offline_devices, opening_waits_for,
 };
 use crate::survival::{Scenario, Survival, assess_with};
 use raft_meta::fences::{client_name, is_lasting};
-use raft_meta::{ClientId, Schedule};
+use raft_meta::{ClientId, MetaState, Schedule, Volume};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_api::{AddressInfo, NBD_PORT, RepairWait, SetSchedule, VolumeInfo, command};
+use xsan_api::{
+    AddressInfo, ClientState, EngineStatus, IncompleteInfo, NBD_PORT, RepairWait, SetSchedule, VolumeInfo, command,
+};
+use xsan_cluster::maps::answers;
 use xsan_cluster::redundancy::{Condition, Known};
 use xsan_cluster::report::{Facts, Fault, Finding, NodeFacts, NodeReport};
 use xsan_cluster::schedule::late_by;
 use xsan_gateway::uri;
-use xsan_types::{DeviceId, NodeId};
+use xsan_types::{DeviceId, NodeId, VolumeId};
 
-/// A volume's redundancy in a word, and the devices that lack parts of it.
+/// A volume's redundancy in a word, and the devices that lack parts of it. It waits for the devices `needed`, if there are any.
 fn redundancy(
     condition: &Condition,
-    away: Away,
+    needed: Option<BTreeSet<DeviceId>>,
+    offline: BTreeSet<DeviceId>,
     damaged: BTreeSet<DeviceId>,
     intake: impl Fn(DeviceId) -> Intake,
 ) -> (&'static str, BTreeSet<DeviceId>) {
     match condition {
         Condition::Blank => ("empty", BTreeSet::new()),
         Condition::Closed(fault) if fault.is_lost => ("lost", BTreeSet::new()),
-        _ if away.needed > 0 => ("waiting", away.devices),
+        _ if let Some(needed) = needed => ("waiting", needed),
         Condition::Closed(_) => ("waiting", BTreeSet::new()),
         _ if !damaged.is_empty() => ("damaged", damaged),
         Condition::Unchecked => ("unchecked", BTreeSet::new()),
-        Condition::Whole if away.devices.is_empty() => ("whole", BTreeSet::new()),
-        Condition::Whole => ("lacking", away.devices),
+        Condition::Whole if offline.is_empty() => ("whole", BTreeSet::new()),
+        Condition::Whole => ("lacking", offline),
         Condition::Lacks(lacks) => {
             let those =
                 |wanted| lacks.iter().copied().filter(|device| intake(*device) == wanted).collect::<BTreeSet<_>>();
-            let (filled, gone) = (those(Intake::Open), &those(Intake::Gone) | &away.devices);
+            let (filled, gone) = (those(Intake::Open), &those(Intake::Gone) | &offline);
             // Until its owner has asked who lacks the parts, they are taken for those of the devices that are away.
             if !filled.is_empty() || lacks.is_empty() && gone.is_empty() {
                 return ("mending", filled);
@@ -64,40 +67,38 @@ fn intake(known: &Known<'_>, device: DeviceId) -> Intake {
     }
 }
 
-fn repair_facts<'a>(facts: &'a Facts, volume: &raft_meta::Volume) -> RepairFacts<'a> {
-    let view = &facts.view;
+/// Whether a placement group of its pools has a position without a device.
+fn lacks_target(view: &MetaState, volume: &Volume) -> bool {
     let mut pools = view.pools_of(volume).filter_map(|pool| view.pools.get(&pool));
-    RepairFacts {
-        engine: facts.volume(volume.id).filter(|report| report.state != "closed").map(|report| &report.engine),
-        lacks_target: pools.any(|pool| {
-            let is_undersized = !view.lost_targets(pool).is_empty() && crate::headroom::misfit(view, pool).is_some();
-            is_undersized || pool.places().positions.iter().flatten().any(Option::is_none)
-        }),
-        is_held: view.is_held(volume.id),
-        has_quorum: facts.metadata_answers,
-    }
+    pools.any(|pool| is_undersized(view, pool) || pool.places().positions.iter().flatten().any(Option::is_none))
 }
 
-fn closed_because(condition: &Condition) -> Option<String> {
-    match condition {
-        Condition::Closed(fault) => Some(fault.why.clone()),
-        _ => None,
-    }
-}
-
-/// What the take-over of a volume waits for. Its guests wait too, long before it gives up.
-fn take_over_fault(facts: &Facts, volume: &raft_meta::Volume) -> Option<Fault> {
-    let why = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume.id))?;
-    Some(Fault { why: format!("opening it is delayed: {why}"), ..Fault::default() })
+/// What the repair of a volume waits for; `None` only if its owner has measured progress. An online device is no proof: reads of
+/// the other shards may fail, and the device may reject the writes.
+fn repair_wait(
+    engine: Option<&EngineStatus>,
+    lacks_target: bool,
+    is_held: bool,
+    has_quorum: bool,
+) -> Option<RepairWait> {
+    Some(match engine {
+        Some(engine) if engine.repair_rate > 0 && engine.segments_with_holes > 0 => return None,
+        Some(engine) if engine.unchecked || engine.segments_with_holes == 0 => RepairWait::Checking,
+        Some(_) if lacks_target => RepairWait::NoTarget,
+        Some(_) => RepairWait::NoProgress,
+        None if is_held => RepairWait::Held,
+        None if !has_quorum => RepairWait::NoQuorum,
+        None => RepairWait::Queued,
+    })
 }
 
 /// What a clone shares with a volume that has lost data.
-pub(super) fn origin_fault(known: &Known<'_>, volume: &raft_meta::Volume) -> Option<Fault> {
+pub(super) fn origin_fault(known: &Known<'_>, volume: &Volume) -> Option<Fault> {
     let origin = known.lost_origin(volume).filter(|_| !known.is_lost(volume))?;
     Some(Fault { is_lost: true, is_unconfirmed: true, why: shares_a_loss(volume, origin) })
 }
 
-fn shares_a_loss(clone: &raft_meta::Volume, origin: &raft_meta::Volume) -> String {
+fn shares_a_loss(clone: &Volume, origin: &Volume) -> String {
     let (clone, origin) = (&clone.name, &origin.name);
     format!("volume {clone} is a clone of {origin}, which has damaged segments: the blocks that they share may be lost")
 }
@@ -108,9 +109,9 @@ pub fn doubts(facts: &Facts, name: &str) -> Vec<String> {
     let known = Known::new(&facts.view, facts.reports());
     let damaged = names_of_nodes(facts, &known.damaged(volume)).join(", ");
     let damage = (!damaged.is_empty()).then(|| format!("shards on {damaged} are damaged and could not be repaired"));
-    let away = Away::of(assess_with(facts, &known, &Scenario::default()).volumes.get(&volume.id), BTreeSet::new());
-    let names = names_of_away(facts, &away.devices).join(", ");
-    let silent = (away.needed > 0).then(|| format!("some of its data is unavailable without {names}"));
+    let survival = assess_with(facts, &known, &Scenario::default());
+    let needed = survival.needed_by(volume.id).map(|devices| names_of_away(facts, devices).join(", "));
+    let silent = needed.map(|names| format!("some of its data is unavailable without {names}"));
     let shared = known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin));
     let is_pinned = known.is_lost(volume) && !volume.register().pins.is_empty();
     let pinned = is_pinned.then(|| {
@@ -120,10 +121,7 @@ pub fn doubts(facts: &Facts, name: &str) -> Vec<String> {
 }
 
 /// Why an idle volume is not as its guests left it.
-fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, condition: &Condition) -> Option<String> {
-    if let why @ Some(_) = closed_because(condition) {
-        return why;
-    }
+fn idle_because(facts: &Facts, known: &Known<'_>, volume: &Volume) -> Option<String> {
     let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
     let responds = |id: NodeId| facts.nodes.iter().any(|node| node.id == id && node.reported().is_some());
     let is_reached = |id: NodeId| facts.reports().any(|report| report.links.reaches(id));
@@ -138,7 +136,7 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
 }
 
 /// Whether a process is opening or closing a volume, or has closed it cleanly since the metadata was read.
-fn is_changing_hands(report: &NodeReport, volume: &raft_meta::Volume) -> bool {
+fn is_changing_hands(report: &NodeReport, volume: &Volume) -> bool {
     let is_newer = |finding: &Finding| {
         finding.volume == volume.id && finding.is_last && finding.generation >= volume.register().generation
     };
@@ -158,45 +156,42 @@ pub(super) fn volume_infos(
     let view = &facts.view;
     let offline: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, offline_devices(facts, pool))).collect();
     // Owners do not record what such a position lacks.
-    let has_lost_position = |volume: &raft_meta::Volume| {
+    let has_lost_position = |volume: &Volume| {
         view.pools_of(volume).filter_map(|pool| offline.get(&pool)).flatten().any(|device| view.is_given_up(*device))
     };
-    let info = |volume: &raft_meta::Volume| {
+    let info = |volume: &Volume| {
         let name = volume.name.as_str().to_owned();
         // What is only looked after is nobody's.
         let reported = facts.volume(volume.id).filter(|reported| !reported.is_idle_repair);
-        let waits = || take_over_fault(facts, volume).filter(|_| !known.is_served(volume));
-        let fault = origin_fault(known, volume).or_else(waits);
+        let delay = || opening_waits_for(facts, volume.id).filter(|_| !known.is_served(volume));
+        let delay = || Some(Fault { why: format!("opening it is delayed: {}", delay()?), ..Fault::default() });
+        let fault = origin_fault(known, volume).or_else(delay);
         let condition = fault.map_or_else(|| known.condition(volume), Condition::Closed);
         let space = known.space(volume);
         let offline = view.pools_of(volume).filter_map(|pool| offline.get(&pool)).flatten().copied();
-        let away = Away::of(survival.volumes.get(&volume.id), offline.collect());
-        let owner = facts
-            .nodes
-            .iter()
-            .find(|node| node.reported().is_some_and(|reported| reported.volumes.contains_key(&volume.id)));
+        let closed_because = if let Condition::Closed(fault) = &condition { Some(fault.why.clone()) } else { None };
+        let owners = || facts.nodes.iter().filter_map(|node| Some((node, node.reported()?.volumes.get(&volume.id)?)));
+        let owner = owners().next().map(|(node, _)| node);
         let is_cut_off = |device: DeviceId| {
             let ends = owner.zip(view.devices.get(&device)).map(|(owner, device)| [owner.id, device.node]);
             ends.is_some_and(|[one, other]| survival.broken_links.contains(&[one.min(other), one.max(other)]))
         };
         let intake = |device| if is_cut_off(device) { Intake::Gone } else { intake(known, device) };
-        let (redundancy, lacks) = redundancy(&condition, away, damaged_devices(view, known, volume), intake);
+        let (needed, damaged) = (survival.needed_by(volume.id).cloned(), damaged_devices(view, known, volume));
+        let (redundancy, lacks) = redundancy(&condition, needed, offline.collect(), damaged, intake);
+        let engine = facts.volume(volume.id).filter(|report| report.state != "closed").map(|report| &report.engine);
         let repair_waits = match redundancy {
-            "mending" => repair_facts(facts, volume).wait(),
-            "lacking"
-                if lacks.iter().any(|device| view.is_given_up(*device)) && repair_facts(facts, volume).lacks_target =>
-            {
+            "mending" => {
+                repair_wait(engine, lacks_target(view, volume), view.is_held(volume.id), facts.metadata_answers)
+            }
+            "lacking" if lacks.iter().any(|id| view.is_given_up(*id)) && lacks_target(view, volume) => {
                 Some(RepairWait::NoTarget)
             }
             "lacking" if lacks.iter().all(|device| intake(*device) == Intake::Full) => Some(RepairWait::NoSpace),
             "lacking" => Some(RepairWait::Offline),
             _ => None,
         };
-        let server = facts.nodes.iter().find(|node| {
-            node.reported()
-                .and_then(|report| report.volumes.get(&volume.id))
-                .is_some_and(|v| v.state != "closed" && !v.is_idle_repair)
-        });
+        let server = owners().find(|(_, it)| it.state != "closed" && !it.is_idle_repair).map(|(node, _)| node);
         // The engine also lacks the key for the moment in which it is created.
         let lacks_key = reported.and(space).and_then(|space| space.plain).is_some_and(|plain| plain.lacks_key)
             && view.missing_key(server.map(|node| node.id)).or_else(|| view.missing_key(None)).is_some();
@@ -227,13 +222,12 @@ pub(super) fn volume_infos(
                 .filter(|_| view.incomplete(volume.id).is_none() && !view.is_replica(volume.id))
                 .filter(|_| xsan_cluster::sources::job_of(view, volume.id).is_none())
                 .and_then(|_| {
-                    let snapshots: Vec<_> =
-                        view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
+                    let snapshots = Vec::from_iter(view.snapshots_of(volume.id).map(|(.., it)| it.clone()));
                     late_by(view.schedules.get(&volume.id)?, &snapshots, now_millis)
                 }),
             suspect: view.suspicion(volume.id).map(str::to_owned),
             held: view.is_held(volume.id),
-            incomplete: super::incomplete::incomplete_info(facts, volume.id),
+            incomplete: incomplete_info(facts, volume.id),
             is_replica: view.is_replica(volume.id),
             // The jobs add it.
             source: None,
@@ -248,8 +242,8 @@ pub(super) fn volume_infos(
             reason: match reported {
                 Some(_) if lacks_key => Some("its host lacks the cluster key".to_owned()),
                 Some(reported) if redundancy != "lost" => reported.reason.clone(),
-                Some(_) => closed_because(&condition),
-                None => idle_because(facts, known, volume, &condition),
+                Some(_) => closed_because,
+                None => closed_because.or_else(|| idle_because(facts, known, volume)),
             },
             condition: None,
             redundancy: redundancy.to_owned(),
@@ -295,7 +289,7 @@ pub(super) fn volume_infos(
 }
 
 /// Where a volume is reached on the network, and by whom it is held there.
-fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo> {
+fn address_info(facts: &Facts, volume: &Volume) -> Option<AddressInfo> {
     let view = &facts.view;
     let record = view.addresses.get(&volume.id)?;
     let place = &record.place;
@@ -325,11 +319,29 @@ fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo
 }
 
 /// Fenced processes are omitted, because nothing has to be done about them.
-fn fenced(view: &raft_meta::MetaState, volume: xsan_types::VolumeId, with_certificate: bool) -> Vec<String> {
+fn fenced(view: &MetaState, volume: xsan_types::VolumeId, with_certificate: bool) -> Vec<String> {
     let fences = view.fences(volume).unwrap_or_default();
     let selected =
         fences.iter().filter(|it| is_lasting(it) && it.contains(ClientId::CERTIFICATE_PREFIX) == with_certificate);
     BTreeSet::from_iter(selected.map(|fence| client_name(fence).to_owned())).into_iter().collect()
+}
+
+/// Whether the writer of an incomplete volume is still running (docs/design/ownership.md#incomplete-volumes).
+fn incomplete_info(facts: &Facts, volume: VolumeId) -> Option<IncompleteInfo> {
+    let (view, mark) = (&facts.view, facts.view.incomplete(volume)?);
+    // The writer may run on any host.
+    let is_online = |node| view.node(node).is_some_and(|node| answers(node.state));
+    let is_silent = facts.nodes.iter().any(|node| is_online(node.id) && node.reported().is_none());
+    // Only the writer can connect.
+    let is_connected = facts.volume(volume).is_some_and(|report| report.clients > 0);
+    // A writer that has lost its connection stays attached until its process is known to have exited (docs/design/ownership.md#clients).
+    let disconnected = facts.disconnected_clients(volume);
+    // It also has no connection before its first one, during a resize, and after its last one.
+    let has_process = facts.reports().any(|report| report.writers.contains(&mark.token));
+    let is_running =
+        is_connected || has_process || disconnected.iter().any(|client| client.state == ClientState::Running);
+    let running = (is_running || (!is_silent && disconnected.is_empty())).then_some(is_running);
+    Some(IncompleteInfo { token: mark.token, operation: mark.operation.clone(), running })
 }
 
 #[cfg(test)]
@@ -345,7 +357,8 @@ mod tests {
             device if away.contains(&device) => Intake::Gone,
             _ => Intake::Open,
         };
-        let (word, lacks) = redundancy(condition, Away { devices, needed }, BTreeSet::new(), intake);
+        let (word, lacks) =
+            redundancy(condition, (needed > 0).then(|| devices.clone()), devices, BTreeSet::new(), intake);
         (word, lacks.into_iter().map(|device| device.0).collect())
     }
 
@@ -373,5 +386,25 @@ mod tests {
         assert_eq!(reported(&Condition::Blank, &[1, 2], 1).0, "empty");
         let lost = Condition::Closed(Fault { is_lost: true, ..Fault::default() });
         assert_eq!(reported(&lost, &[1, 2], 1).0, "lost");
+    }
+
+    #[test]
+    fn repair_is_in_progress_only_if_the_owner_has_measured_progress() {
+        let wait = |repair_rate, unchecked, lacks_target| {
+            let engine = EngineStatus { segments_with_holes: 3, repair_rate, unchecked, ..EngineStatus::default() };
+            repair_wait(Some(&engine), lacks_target, false, true)
+        };
+        assert_eq!(wait(1 << 20, false, false), None);
+        assert_eq!(wait(0, false, false), Some(RepairWait::NoProgress));
+        assert_eq!(wait(0, false, true), Some(RepairWait::NoTarget));
+        assert_eq!(wait(0, true, false), Some(RepairWait::Checking));
+    }
+
+    #[test]
+    fn an_idle_volume_is_never_reported_as_being_repaired() {
+        let wait = |is_held, has_quorum| repair_wait(None, false, is_held, has_quorum);
+        assert_eq!(wait(false, true), Some(RepairWait::Queued));
+        assert_eq!(wait(true, true), Some(RepairWait::Held));
+        assert_eq!(wait(false, false), Some(RepairWait::NoQuorum));
     }
 }

@@ -1,10 +1,8 @@
 //! Which running nodes can exchange data. A broken link hides each end from the other, unless a third node relays.
 
 use raft_meta::NodeState;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use xsan_cluster::report::Facts;
-use xsan_cluster::report::LinkFault;
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_cluster::report::{Facts, LinkFault};
 use xsan_types::NodeId;
 
 /// The broken links, each with its ends in order, and whether a relay bypasses it.
@@ -13,7 +11,7 @@ pub(super) struct Links(pub(super) BTreeMap<[NodeId; 2], bool>);
 
 impl Links {
     pub(super) fn of(facts: &Facts) -> Self {
-        Self(broken_links(facts).into_iter().map(|link| (link.ends, is_bypassed(facts, link.ends))).collect())
+        Self(broken_links(facts).into_keys().map(|ends| (ends, is_bypassed(facts, ends))).collect())
     }
 
     /// Without the links that one of the `running` nodes can keep bypassing.
@@ -41,15 +39,6 @@ impl Links {
 /// A host that has died is marked down before a link to it has been broken for this many seconds.
 const MARKED_DOWN_WITHIN: u64 = 3;
 
-/// Two running hosts that cannot exchange data directly.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BrokenLink {
-    /// The hosts, the lower id first.
-    pub ends: [NodeId; 2],
-    /// What is wrong.
-    pub fault: LinkFault,
-}
-
 /// Whether both ends of a broken link report that they still have a route to the other.
 pub(crate) fn is_bypassed(facts: &Facts, [one, other]: [NodeId; 2]) -> bool {
     let report = |id| facts.nodes.iter().find(|node| node.id == id)?.reported();
@@ -63,8 +52,8 @@ pub(crate) fn just_returned(facts: &Facts) -> BTreeSet<NodeId> {
     reports.flat_map(|(node, links)| links.returned.iter().copied().chain(links.has_resumed.then_some(node))).collect()
 }
 
-/// All broken links that either end reports. A link to a host that may be dead is not among them.
-pub fn broken_links(facts: &Facts) -> Vec<BrokenLink> {
+/// All broken links that either end reports, each with its ends in order. A link to a host that may be dead is not among them.
+pub(crate) fn broken_links(facts: &Facts) -> BTreeMap<[NodeId; 2], LinkFault> {
     let reports = || facts.nodes.iter().filter_map(|node| Some((node.id, &node.reported()?.links)));
     let running: BTreeSet<NodeId> =
         reports().flat_map(|(node, links)| links.running.iter().copied().chain([node])).collect();
@@ -86,5 +75,5 @@ pub fn broken_links(facts: &Facts) -> Vec<BrokenLink> {
             }
         }
     }
-    broken.into_iter().map(|(ends, fault)| BrokenLink { ends, fault }).collect()
+    broken
 }

@@ -6,10 +6,9 @@
 mod consent;
 pub mod failed_device;
 mod groups;
-pub mod links;
+pub(crate) mod links;
 pub(crate) mod offline;
 mod quorum;
-mod reads;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -17,13 +16,14 @@ pub use consent::{AtRisk, check_consent, data_loss};
 pub use quorum::Quorum;
 
 use groups::{Devices, Gaps};
-use links::Links;
+use links::{Links, just_returned};
+use offline::offline_among;
 use raft_meta::{MetaState, NodeState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::Fate;
 use xsan_cluster::maps::{answers, domain};
 use xsan_cluster::redundancy::{Condition, Known};
-use xsan_cluster::report::{Facts, NodeFacts};
+use xsan_cluster::report::{Facts, NodeFacts, WaitCause};
 use xsan_types::{DeviceId, NodeId, PoolId, VolumeId};
 
 /// Failures on top of those that exist. The default is the present.
@@ -104,13 +104,20 @@ pub struct Survival {
     pub broken_links: Vec<[NodeId; 2]>,
 }
 
+impl Survival {
+    /// The offline devices that a volume waits for, if some of them must return.
+    pub(crate) fn needed_by(&self, volume: VolumeId) -> Option<&BTreeSet<DeviceId>> {
+        self.volumes.get(&volume).filter(|verdict| verdict.needed_back > 0).map(|verdict| &verdict.waits_for)
+    }
+}
+
 /// Works out what survives `scenario`.
 pub fn assess(facts: &Facts, scenario: &Scenario) -> Survival {
     assess_with(facts, &Known::new(&facts.view, facts.reports()), scenario)
 }
 
 /// As [`assess`], for a caller that has `known` already.
-pub fn assess_with(facts: &Facts, known: &Known<'_>, scenario: &Scenario) -> Survival {
+pub(crate) fn assess_with(facts: &Facts, known: &Known<'_>, scenario: &Scenario) -> Survival {
     assess_over(facts, known, scenario, &Links::of(facts))
 }
 
@@ -167,10 +174,8 @@ fn assess_among(
     let quorum = Quorum::of(facts, &voting, links);
     let links = &links.without_bypassed(&running);
     let mut assessor = Assessor::new(facts, known, scenario, &running, links, &quorum);
-    let all = || view.live_volumes();
-    let judge =
-        |volume: &Volume| (volume.id, reads::with_blocked_reads(facts, scenario, volume, assessor.volume(volume)));
-    let mut volumes: BTreeMap<VolumeId, Verdict> = all().map(judge).collect();
+    let judge = |volume: &Volume| (volume.id, with_blocked_reads(facts, scenario, volume, assessor.volume(volume)));
+    let mut volumes: BTreeMap<VolumeId, Verdict> = view.live_volumes().map(judge).collect();
     let mut pools = BTreeMap::new();
     for pool in view.pools.values() {
         let mut verdict = assessor.best(|assessor, host| assessor.pool(pool, host, &Gaps::default(), &BTreeSet::new()));
@@ -334,4 +339,26 @@ impl<'a> Assessor<'a> {
         self.counted.insert(key, verdict.clone());
         verdict
     }
+}
+
+/// Adds the blocked reads of a volume to its verdict. They prove that it needs an offline device, even if counting shards does
+/// not show why.
+fn with_blocked_reads(facts: &Facts, scenario: &Scenario, volume: &Volume, mut verdict: Verdict) -> Verdict {
+    let view = &facts.view;
+    if !facts.volume(volume.id).is_some_and(|report| report.waits_for(WaitCause::TooFewShards)) {
+        return verdict;
+    }
+    let mut offline = offline_among(facts, view.pools_of(volume).chain(view.pools_read_by(volume)));
+    offline.retain(|device| !view.is_given_up(*device));
+    if offline.is_empty() {
+        return verdict;
+    }
+    // The reads may have waited for a host that is back. Consent to a loss is required all the same.
+    if scenario.destroyed.is_empty() && !just_returned(facts).is_empty() {
+        verdict.fate = verdict.fate.max(Fate::Unknown);
+    } else if verdict.fate < Fate::Waits {
+        verdict.wait_for(&offline - &scenario.destroyed);
+    }
+    verdict.relies_on.extend(offline);
+    Verdict { has_blocked_reads: true, ..verdict }
 }

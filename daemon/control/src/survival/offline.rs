@@ -1,12 +1,12 @@
 //! Which devices are offline or lost. The statuses of pools, volumes and moves share these judgements.
 
-use super::{Survival, Verdict};
+use super::Survival;
 use lsm_block::volume::STRANDED;
 use raft_meta::MetaState;
 use std::collections::BTreeSet;
 use xsan_cluster::redundancy::{Condition, Known};
 use xsan_cluster::report::{Facts, WaitCause};
-use xsan_types::{DeviceId, VolumeId};
+use xsan_types::{DeviceId, PoolId, VolumeId};
 
 /// Whether the redundancy of a volume counts for the health of the cluster. That of a volume in the trash does, unless repair cannot
 /// help and all its clones are in the trash too: deleting such volumes is the remedy for their problem.
@@ -35,10 +35,10 @@ pub(crate) fn damaged_devices(view: &MetaState, known: &Known<'_>, volume: &raft
 
 /// Why waiting will not get a volume checked. `present` is the outcome without further failures.
 pub(crate) fn check_blocked_by(facts: &Facts, present: &Survival, volume: VolumeId) -> Option<String> {
-    if let Some(verdict) = present.volumes.get(&volume).filter(|verdict| verdict.needed_back > 0) {
-        return Some(format!("opening needs {}", names_of_away(facts, &verdict.waits_for).join(" or ")));
+    if let Some(needed) = present.needed_by(volume) {
+        return Some(format!("opening needs {}", names_of_away(facts, needed).join(" or ")));
     }
-    if let Some(why) = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume)) {
+    if let Some(why) = opening_waits_for(facts, volume) {
         return Some(format!("opening is delayed: {why}"));
     }
     if is_stranded(facts, volume) {
@@ -65,29 +65,16 @@ pub(crate) fn is_away(facts: &Facts, device: DeviceId) -> bool {
         || facts.nodes.iter().any(|facts| Some(facts.id) == node && facts.report.is_none())
 }
 
-/// What is away of all that a volume has data in.
-pub(crate) struct Away {
-    /// The devices that it waits for; if there are none, all that nobody can count on.
-    pub(crate) devices: BTreeSet<DeviceId>,
-    /// So many of them must return before every request is answered.
-    pub(crate) needed: usize,
-}
-
-impl Away {
-    /// Of a volume with this verdict, in whose pools `offline` are.
-    pub(crate) fn of(verdict: Option<&Verdict>, offline: BTreeSet<DeviceId>) -> Self {
-        match verdict.filter(|verdict| verdict.needed_back > 0) {
-            Some(verdict) => Self { devices: verdict.waits_for.clone(), needed: verdict.needed_back },
-            None => Self { devices: offline, needed: 0 },
-        }
-    }
-}
-
 /// Devices that have a position in a pool or are getting one, and that nobody can count on.
 pub(crate) fn offline_devices(facts: &Facts, pool: &raft_meta::Pool) -> BTreeSet<DeviceId> {
     let known = facts.view.devices.keys().chain(facts.view.removed_devices.iter()).copied();
     let gone = known.filter(|device| is_away(facts, *device) || facts.has_failed(*device));
     gone.filter(|device| pool.table.holds(*device) || pool.places().holds(*device)).collect()
+}
+
+/// The same for several pools.
+pub(crate) fn offline_among(facts: &Facts, pools: impl Iterator<Item = PoolId>) -> BTreeSet<DeviceId> {
+    pools.filter_map(|pool| facts.view.pools.get(&pool)).flat_map(|pool| offline_devices(facts, pool)).collect()
 }
 
 /// The nodes of these devices, each once.
@@ -118,6 +105,10 @@ pub(crate) fn is_stranded(facts: &Facts, volume: VolumeId) -> bool {
 pub(crate) fn needs_new_owner(facts: &Facts, volume: VolumeId) -> bool {
     let view = &facts.view;
     let pools = view.volume(volume).into_iter().flat_map(|volume| view.pools_of(volume));
-    let mut offline = pools.filter_map(|pool| view.pools.get(&pool)).flat_map(|pool| offline_devices(facts, pool));
-    is_stranded(facts, volume) && offline.all(|device| view.is_given_up(device))
+    is_stranded(facts, volume) && offline_among(facts, pools).into_iter().all(|device| view.is_given_up(device))
+}
+
+/// What a host that is opening a volume waits for. Its guests wait too, long before it gives up.
+pub(crate) fn opening_waits_for(facts: &Facts, volume: VolumeId) -> Option<&String> {
+    facts.reports().find_map(|report| report.take_overs_waiting.get(&volume))
 }

@@ -6,8 +6,7 @@ use raft_meta::raft::Condition;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::MetadataRole;
 use xsan_cluster::maps::domain;
-use xsan_cluster::report::Facts;
-use xsan_cluster::report::NodeFacts;
+use xsan_cluster::report::{Facts, NodeFacts};
 use xsan_placement::FailureDomain;
 use xsan_types::{DeviceId, NodeId};
 
@@ -65,7 +64,7 @@ impl Quorum {
 }
 
 /// Whether a node reports that its replica is damaged or waits for space. It cannot vote then, although the node runs.
-pub fn has_stopped_replica(node: &NodeFacts) -> bool {
+fn has_stopped_replica(node: &NodeFacts) -> bool {
     let report = node.reported().and_then(|report| report.system_disk.as_ref());
     report.is_some_and(|report| report.replica != Condition::default())
 }

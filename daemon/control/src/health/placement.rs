@@ -1,13 +1,15 @@
-//! Pools that are slower than their disks allow (docs/design/placement.md#device-classes).
+//! Data that is not where it should be: on the wrong class, in a shared failure domain, or in a move that waits.
 
+use super::{Seen, serves};
 use raft_meta::{ClassCommand, Classes, MetaState, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_api::text::names;
-use xsan_api::{CommandLine, HealthCode, ObjectKind, Problem, Severity, command};
+use xsan_api::{CommandLine, HealthCode, Problem, Severity, command};
 
 const FLASH: [&str; 2] = ["nvme", "ssd"];
 
-pub(super) fn problems(view: &MetaState) -> impl Iterator<Item = Problem> {
+/// Pools that are slower than their disks allow (docs/design/placement.md#device-classes).
+pub(super) fn classes(view: &MetaState) -> impl Iterator<Item = Problem> {
     let pools = view.pools.values().filter(|pool| view.data_pool(pool.id).is_none());
     pools.filter_map(|pool| {
         mixed(view, pool).or_else(|| slow_journal_class(view, pool)).or_else(|| misplaced_journals(view, pool))
@@ -31,10 +33,7 @@ fn mixed(view: &MetaState, pool: &Pool) -> Option<Problem> {
         }
         false => format!("run {}; the command shows its plan first", commands.join(" or ")),
     };
-    Some(
-        Problem::new(HealthCode::POOL_MIXED_CLASSES, Severity::Info, name, message, advice)
-            .about(ObjectKind::Pool, [name]),
-    )
+    Some(HealthCode::POOL_MIXED_CLASSES.problem(name, message, advice))
 }
 
 fn slow_journal_class(view: &MetaState, pool: &Pool) -> Option<Problem> {
@@ -42,10 +41,7 @@ fn slow_journal_class(view: &MetaState, pool: &Pool) -> Option<Problem> {
     let is_slow = classes.journal?.as_str() == "hdd" && FLASH.contains(&classes.data?.as_str());
     let message = format!("pool {name} is on SSDs, but its writes wait for journals on hard disks");
     let advice = format!("run `{}`", command!("pool set {} --journal-class none", name));
-    is_slow.then(|| {
-        Problem::new(HealthCode::POOL_MIXED_CLASSES, Severity::Info, name, message, advice)
-            .about(ObjectKind::Pool, [name])
-    })
+    is_slow.then(|| HealthCode::POOL_MIXED_CLASSES.problem(name, message, advice))
 }
 
 fn misplaced_journals(view: &MetaState, pool: &Pool) -> Option<Problem> {
@@ -66,14 +62,51 @@ fn misplaced_journals(view: &MetaState, pool: &Pool) -> Option<Problem> {
         pool.scheme.tolerates() + 1,
         pool.failure_domain
     );
-    (!volumes.is_empty()).then(|| {
-        Problem::new(HealthCode::JOURNAL_MISPLACED, Severity::Info, name, message, advice)
-            .about(ObjectKind::Pool, [name])
-    })
+    (!volumes.is_empty()).then(|| HealthCode::JOURNAL_MISPLACED.problem(name, message, advice))
 }
 
 /// The command that adds a disk for a pool. It names the class if only one helps.
 pub(super) fn add_device(view: &MetaState, pool: &str) -> CommandLine {
     let class = view.pool_named(pool).and_then(|pool| view.classes_of(pool.id).data);
     command!("device add PATH").options("class", class)
+}
+
+/// Pools in which a moved disk has put two shards of a segment into one failure domain
+/// (docs/design/disks.md#moved-and-replaced-disks).
+pub(super) fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
+    view.pools.values().filter(|pool| view.shared_positions(pool) + view.misplaced_positions(pool) > 0).map(|pool| {
+        let (name, domain, width) = (&pool.name, pool.failure_domain, pool.scheme.width());
+        let (what, enough) = match view.misplaced_positions(pool) {
+            0 => (format!("several shards of some segments on one {domain}"), format!("{width} {domain}s")),
+            _ => ("copies of some segments in the wrong zone".to_owned(), format!("enough {domain}s of each zone")),
+        };
+        let message = format!(
+            "pool {name} has {what}, because a disk was moved there: \
+             the pool tolerates fewer failures than its scheme provides"
+        );
+        let advice = match pool.next {
+            Some(_) => "wait for the rebalance to finish: `xsan job watch`".into(),
+            None => format!(
+                "XSAN rebalances the data once {enough} have disks; if fewer do, add a disk on another {domain}: `{}`",
+                add_device(view, name.as_str())
+            ),
+        };
+        HealthCode::FAILURE_DOMAIN_SHARED.problem(name, message, advice)
+    })
+}
+
+pub(super) fn moves(seen: &Seen<'_>, found: &mut Vec<Problem>) {
+    // Every move waits for some seconds. That needs action only if a node is offline, or space is short.
+    let severity = if seen.nodes.iter().all(serves) { Severity::Notice } else { Severity::Warning };
+    for reported in seen.moves {
+        let Some(reason) = &reported.waits_for else { continue };
+        let (pool, device, node) = (&reported.pool, &reported.device, &reported.node);
+        let text = format!("pool {pool}: data migration from device {device} of node {node} is waiting: {reason}");
+        let severity = if reported.lacks_room { Severity::Warning } else { severity };
+        let advice = reported.remedy.as_deref().unwrap_or(
+            "XSAN retries automatically; if the wait persists, check `xsan device list` for failed disks, and the \
+             node's log",
+        );
+        found.push(Problem::new(HealthCode::MOVE_WAITS, severity, &reported.device, text, advice));
+    }
 }
