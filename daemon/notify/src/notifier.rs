@@ -3,23 +3,21 @@
 use crate::message::{Change, Description, Message, Origin};
 use crate::outbox::Outbox;
 use crate::plan::Rules;
-use crate::records::ClusterName;
-use crate::records::{Failure, Sent, Stored, Target};
+use crate::records::{ClusterName, Failure, Sent, Stored, Target};
 use crate::settings;
-use crate::transport::{Delivery, Retry, Undelivered};
-use crate::transport::{Network, Transport};
+use crate::transport::{Delivery, Network, Retry, Transport, Undelivered};
 use crate::watch::Check;
 use futures::FutureExt;
 use raft_meta::{Consensus, MetaState, NodeState, Transaction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_api::{ClusterStatus, HealthCode, NodeStatus, NotificationKind, NotificationTest};
 use xsan_cluster::rpc::Operation;
 use xsan_cluster::{ClusterError, Member, duties};
-use xsan_env::lock;
+use xsan_env::Mutex;
 use xsan_types::NodeId;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(15);
@@ -116,7 +114,7 @@ impl Notifier {
 
     /// The shortest delay of the targets that are told of incidents, if there are any.
     pub fn shortest_delay(&self) -> Option<Duration> {
-        let channels = lock(&self.channels);
+        let channels = self.channels.lock();
         let reported = channels.values().filter(|channel| channel.target.kind != NotificationKind::Heartbeat);
         reported.map(|channel| Duration::from_secs(channel.target.seconds.into())).min()
     }
@@ -124,7 +122,7 @@ impl Notifier {
     /// Runs until it is aborted or the metadata shuts down.
     pub async fn run(self: Arc<Self>) {
         let tasks = || {
-            let (view, mut channels) = (self.member.view(), lock(&self.channels));
+            let (view, mut channels) = (self.member.view(), self.channels.lock());
             let mut before = std::mem::take(&mut *channels);
             for (name, target) in Target::all(&view) {
                 let (id, name, has_work) = (target.id, name.to_owned(), Notify::new());
@@ -141,7 +139,7 @@ impl Notifier {
     /// Queues the messages that are due after a check of the cluster. It never waits.
     pub fn observe(&self, status: &ClusterStatus, has_quorum: bool) {
         let (view, now, now_millis) = (self.member.view(), self.member.env.now(), self.member.time().millis);
-        let channels: Vec<_> = lock(&self.channels).values().cloned().collect();
+        let channels: Vec<_> = self.channels.lock().values().cloned().collect();
         // A removed host knows nothing of the cluster, and only the leader knows all of it.
         let is_removed = status.problems.iter().any(|problem| problem.code == HealthCode::NODE_REMOVED);
         if channels.is_empty() || is_removed || has_quorum && !self.member.leads() {
@@ -162,7 +160,7 @@ impl Notifier {
         let before = status.nodes.iter().filter(|node| node.answers && Some(NodeId(node.id)) < self.member.own());
         let stagger = (!has_quorum).then(|| STAGGER * before.count() as u32);
         for channel in channels.iter().filter(|channel| channel.target.kind != NotificationKind::Heartbeat) {
-            let (Channel { name, target, .. }, mut outbox) = (&**channel, lock(&channel.outbox));
+            let (Channel { name, target, .. }, mut outbox) = (&**channel, channel.outbox.lock());
             outbox.watch.add(now, &check, |problem| {
                 problem.code == HealthCode::NOTIFICATION_FAILED && problem.subject == *name
             });
@@ -175,8 +173,8 @@ impl Notifier {
 
     /// Takes note of another host's delivery.
     pub fn learn(&self, Notified { target, sent }: Notified) {
-        if let Some(channel) = lock(&self.channels).get(&target) {
-            lock(&channel.outbox).learn(sent);
+        if let Some(channel) = self.channels.lock().get(&target) {
+            channel.outbox.lock().learn(sent);
             channel.has_work.notify_one();
         }
     }
@@ -322,7 +320,7 @@ impl Notifier {
     /// `None`: nothing is queued.
     async fn deliver_next(self: &Arc<Self>, channel: &Channel) -> Option<Delivery> {
         let (message, sent) = {
-            let mut outbox = lock(&channel.outbox);
+            let mut outbox = channel.outbox.lock();
             outbox.learn(Sent::find(&self.member.view(), &channel.name).unwrap_or_default());
             outbox.next()?
         };
@@ -341,7 +339,7 @@ impl Notifier {
         }
         // A message that is not repeated must not block the next one.
         if result.as_ref().err().is_none_or(|it| matches!(it.retry, Retry::Never | Retry::Only(_))) {
-            lock(&channel.outbox).accept(sent.clone());
+            channel.outbox.lock().accept(sent.clone());
             if !self.member.leads() {
                 self.member.broadcast(Operation::Notified, &Notified { target: channel.target.id, sent });
             }
@@ -351,7 +349,7 @@ impl Notifier {
 
     /// Stores what was delivered, and whether deliveries work. Returns whether the metadata has all of that.
     async fn record(&self, name: &str, target: &Target, channel: Option<&Channel>, result: Option<&Delivery>) -> bool {
-        let delivered = channel.map(|channel| lock(&channel.outbox).delivered.clone()).unwrap_or_default();
+        let delivered = channel.map(|channel| channel.outbox.lock().delivered.clone()).unwrap_or_default();
         let Origin { node, at_millis, .. } = self.origin(name);
         // The transaction does not name the target, whose secrets would make every data disk rewrite its copy of the metadata.
         // What it leaves for a target that is removed meanwhile has no effect.

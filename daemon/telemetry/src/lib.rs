@@ -18,4 +18,3 @@ pub mod snapshot;
 
 pub use history::{Step, Subject};
 pub use recorder::{Device, IoHistory, Listing, ObjectHistory, Source, Telemetry};
-use xsan_env::lock;

@@ -2,7 +2,6 @@
 
 use crate::disks::DiskLog;
 use crate::history::{self, Log, Step, Subject, SubjectLogs, TICK_MILLIS};
-use crate::lock;
 use crate::os::Smartctl;
 use crate::shared::Shared;
 use crate::snapshot::{self, Snapshot};
@@ -10,13 +9,13 @@ use raft_meta::{BackupSchedule, MetaState, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_api::{ApiError, BackupInfo, History, HistoryRange, SmartState, VolumeBackup};
 use xsan_cluster::Member;
 use xsan_cluster::report::{IoCounts, NodeReport};
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::{DeviceId, VolumeId};
 
 /// How long a host may take to send its history.
@@ -51,8 +50,12 @@ struct SharedByKey<K, T>(Mutex<BTreeMap<K, Arc<Shared<T>>>>);
 impl<K: Ord, T> SharedByKey<K, T> {
     const KEYS_MAX: usize = 64;
 
+    fn new() -> Self {
+        Self(Mutex::default())
+    }
+
     fn of(&self, key: K) -> Arc<Shared<T>> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if all.len() > Self::KEYS_MAX {
             all.clear();
         }
@@ -75,9 +78,7 @@ pub trait Source: Send + Sync + 'static {
     /// The requests that it has completed for guests since it started.
     fn guest_io(&self) -> IoCounts;
     /// The requests of each volume since the previous call.
-    fn take_volume_io(&self) -> Vec<(VolumeId, IoCounts)> {
-        Vec::new()
-    }
+    fn take_volume_io(&self) -> Vec<(VolumeId, IoCounts)>;
     /// Its devices.
     fn open_devices(&self) -> Vec<Device>;
 }
@@ -105,36 +106,27 @@ pub struct Telemetry {
     /// By the identity of the repository, and a version.
     repositories: SharedByKey<(String, u64), Result<Vec<BackupInfo>, ApiError>>,
     /// By the ID of the schedule.
-    listings: Mutex<BTreeMap<u32, Arc<Shared<Listing>>>>,
+    listings: SharedByKey<u32, Listing>,
 }
 
 impl Telemetry {
     /// Has recorded nothing yet.
     pub fn new(member: &Member) -> Arc<Self> {
-        let (log, disks, changes, snapshot, subjects, listings) = Default::default();
-        let (histories, repositories) = (SharedByKey(Mutex::default()), SharedByKey(Mutex::default()));
-        Arc::new(Self {
-            member: member.clone(),
-            log,
-            disks,
-            changes,
-            snapshot,
-            subjects,
-            histories,
-            repositories,
-            listings,
-        })
+        let (log, disks, changes, snapshot, subjects) = Default::default();
+        let member = member.clone();
+        let (histories, repositories, listings) = (SharedByKey::new(), SharedByKey::new(), SharedByKey::new());
+        Arc::new(Self { member, log, disks, changes, snapshot, subjects, histories, repositories, listings })
     }
 
     /// Serves the request of another host.
     pub fn serve(&self, request: &IoHistory) -> Vec<Step> {
-        lock(&self.log).steps(request.0)
+        self.log.lock().steps(request.0)
     }
 
     /// As [`Telemetry::serve`].
     pub fn serve_object(&self, &ObjectHistory(range, subject): &ObjectHistory) -> Vec<Step> {
         let steps = self.serve(&IoHistory(range));
-        lock(&self.subjects).select(subject, range, steps)
+        self.subjects.lock().select(subject, range, steps)
     }
 
     /// Waits for the end of the current tick.
@@ -171,12 +163,12 @@ impl Telemetry {
         }
         let number = self.member.env.wall_millis().saturating_sub(millis / 2) / TICK_MILLIS;
         let processes = 1 + members(&self.member.view()).filter(|node| !self.member.is(node.id)).count() as u64;
-        lock(&self.log).add(Step { number, ticks: 1, millis, processes, io: now.guests.since(before.guests) });
+        self.log.lock().add(Step { number, ticks: 1, millis, processes, io: now.guests.since(before.guests) });
         let view = self.member.view();
         let volumes = now.volumes.iter().filter_map(|(id, io)| Some((view.volume(*id)?, *io)));
         let requests = volumes.flat_map(|(it, io)| [(Subject::Volume(it.id), io), (Subject::Pool(it.pool), io)]);
-        lock(&self.subjects).add(number, requests);
-        let mut disks = lock(&self.disks);
+        self.subjects.lock().add(number, requests);
+        let mut disks = self.disks.lock();
         disks.retain(|id, _| now.devices.contains_key(id));
         for (id, io) in &now.devices {
             disks.entry(*id).or_default().add(number, io.since(before.devices.get(id).copied().unwrap_or_default()));
@@ -195,7 +187,7 @@ impl Telemetry {
                 let (kind, smart) = smartctl.check(env, path).await;
                 let is_settled = matches!(smart.state, SmartState::Passed | SmartState::Failing);
                 next_checks.insert(id, env.now().after(if is_settled { CHECK_EVERY } else { RECHECK_AFTER }));
-                lock(&self.disks).entry(id).or_default().checked(kind, smart);
+                self.disks.lock().entry(id).or_default().checked(kind, smart);
             }
             self.next_tick().await;
         }
@@ -219,7 +211,7 @@ impl Telemetry {
             let mut classes = BTreeMap::new();
             for Device { id, path, .. } in source.open_devices().into_iter().filter(|it| pending.contains(&it.id)) {
                 let class = env.blocking(move || crate::os::detect_class(path)).await;
-                lock(&self.disks).entry(id).or_default().class = class;
+                self.disks.lock().entry(id).or_default().class = class;
                 classes.extend(class.and_then(|class| Some((id, class.parse().ok()?))));
             }
             if classes.is_empty()
@@ -232,7 +224,7 @@ impl Telemetry {
 
     /// Adds the health of the disks of the devices that a report lists.
     pub fn fill_report(&self, report: &mut NodeReport) {
-        let disks = lock(&self.disks);
+        let disks = self.disks.lock();
         let of = |id: DeviceId| disks.get(&id).map_or_else(|| DiskLog::default().report(), DiskLog::report);
         report.disks = report.devices.iter().map(|device| (device.id, of(device.id))).collect();
     }
@@ -251,11 +243,6 @@ impl Telemetry {
         self.snapshot.get(&self.member.env, version, snapshot::MAX_AGE, fetch).await
     }
 
-    /// The history of the cluster, which is fetched from all hosts once for each step.
-    pub async fn history(&self, range: HistoryRange) -> Arc<History> {
-        self.history_of(None, range).await
-    }
-
     /// The shared listing of a repository. `list` is run if that is too old, or `version` has changed.
     pub async fn repository(
         &self,
@@ -266,7 +253,7 @@ impl Telemetry {
         self.repositories.of((identity.to_owned(), version)).get(&self.member.env, 0, LISTING_MAX_AGE, |_| list).await
     }
 
-    /// As [`Telemetry::history`], for a part of the cluster if one is given.
+    /// The history of the cluster or of a part of it, which is fetched from all hosts once for each step.
     pub async fn history_of(&self, subject: Option<Subject>, range: HistoryRange) -> Arc<History> {
         let env = &self.member.env;
         let end = history::end_step(range, env.wall_millis());
@@ -276,13 +263,8 @@ impl Telemetry {
 
     /// The shared listing of a schedule's repository. `list` is run if that is too old, or a backup has finished since.
     pub async fn backups(&self, schedule: &BackupSchedule, list: impl Future<Output = Listing>) -> Arc<Listing> {
-        let shared = {
-            let (view, mut listings) = (self.member.view(), lock(&self.listings));
-            listings.retain(|id, _| view.backup_schedules.values().any(|schedule| schedule.id == *id));
-            Arc::clone(listings.entry(schedule.id).or_default())
-        };
         let version = schedule.success.map_or(0, |success| success.attempt.number);
-        shared.get(&self.member.env, version, LISTING_MAX_AGE, |_| list).await
+        self.listings.of(schedule.id).get(&self.member.env, version, LISTING_MAX_AGE, |_| list).await
     }
 
     async fn collect(&self, subject: Option<Subject>, range: HistoryRange, end: u64) -> History {
