@@ -98,7 +98,6 @@ pub struct AuditQuery {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPage {
     /// What the requests of the entries do, in words, by request.
-    #[serde(default)]
     pub summaries: std::collections::BTreeMap<String, String>,
     /// The newest first.
     pub entries: Vec<AuditEntry>,

@@ -71,7 +71,6 @@ pub struct EngineStatus {
     /// Bytes written by rows, before parity.
     pub row_bytes: u64,
     /// Of the bytes in rows, those that were kept apart because they are likely to be overwritten soon.
-    #[serde(default)]
     pub hot_bytes: u64,
     /// Blocks read to merge sub-block writes.
     pub merge_reads: u64,

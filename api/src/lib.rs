@@ -1,7 +1,7 @@
 //! The admin API as its clients see it: requests, responses, and the [`client`] (docs/protocol/admin.md).
 //!
-//! Field names are stable, because scripts read them. A new field is an `Option` or has `#[serde(default)]`, because older
-//! releases do not send it. Daemons refuse unknown fields in requests, so a field that is added to a released request is also
+//! Field names are stable, because scripts read them. A new field is an `Option` or has `#[serde(default)]`, because the
+//! previous release does not send it. Daemons refuse unknown fields in requests, so a field that is added to a released request is also
 //! omitted while it has its default (`skip_serializing_if`).
 #![forbid(unsafe_code)]
 

@@ -10,16 +10,12 @@ pub struct LostData {
     /// The affected ranges, in ascending order.
     pub ranges: Vec<LostRange>,
     /// Segments with missing shards that are being checked or wait for offline devices. They may be lost too.
-    #[serde(default)]
     pub unsure_segments: usize,
     /// Other reasons why more may be lost, one sentence each. Only reading the volume resolves them.
-    #[serde(default)]
     pub doubts: Vec<String>,
     /// Index pages are lost, or the volume cannot be opened. Salvage may find data that reads do not.
-    #[serde(default)]
     pub is_index_lost: bool,
     /// The volume cannot be opened. One of the `doubts` says why.
-    #[serde(default)]
     pub cannot_open: bool,
 }
 

@@ -69,7 +69,6 @@ pub struct NodeStatus {
     /// Its ID.
     pub id: u32,
     /// It is the witness: it votes, but serves no volumes, and holds data only during an outage.
-    #[serde(default)]
     pub witness: bool,
     /// `joining`, `up`, `suspect`, `down` or `draining`.
     pub state: String,
@@ -102,7 +101,6 @@ pub struct NodeStatus {
     /// Its device accepts no more writes.
     pub failed: bool,
     /// Configured disks that it cannot open.
-    #[serde(default)]
     pub unopened: Vec<UnopenedDisk>,
     /// The state of the rebuild while the node or one of its disks is offline; null: all are online.
     pub rebuild: Option<Rebuild>,
@@ -110,7 +108,7 @@ pub struct NodeStatus {
     pub scrub: Option<ScrubReport>,
     /// How long it may be offline before a rebuild, if it is in maintenance mode.
     pub maintenance_seconds: Option<u64>,
-    /// The version and commit that its daemon runs; null if it does not respond or is too old to report them.
+    /// The version and commit that its daemon runs; null if it does not respond.
     pub version: Option<String>,
     /// The memory budget of its daemon; null if it is not reported. Of nodes that share a process, only the first reports it.
     pub memory: Option<MemoryStatus>,
@@ -153,38 +151,31 @@ pub enum Rebuild {
 pub struct DeviceInfo {
     /// Its ID.
     pub id: String,
-    /// Its path on its host; null if the node does not serve it, does not respond, or is too old to report it.
+    /// Its path on its host; null if the node does not serve it, or does not respond.
     pub path: Option<String>,
     /// Its class; null until all hosts support classes and its node has detected it.
     pub class: Option<String>,
     /// Bytes for shards and replicas. The last known value if its node does not respond.
     pub capacity: u64,
     /// Its placement weight in bytes: the capacity of the first disk that held this device.
-    #[serde(default)]
     pub weight: u64,
     /// Bytes allocated; 0 if its node does not respond.
     pub used: u64,
     /// It accepts no more writes, or cannot be read.
     pub failed: bool,
     /// It is a file on a full file system, so writes that need more space fail.
-    #[serde(default)]
     pub lacks_room: bool,
     /// The kernel reports no volatile write cache, so flushes cost nothing. False for a file; null if its node does not report it.
-    #[serde(default)]
     pub write_through: Option<bool>,
     /// Its node responds, but cannot open its disk.
-    #[serde(default)]
     pub missing: bool,
     /// It is marked lost, and is never served again.
-    #[serde(default)]
     pub given_up: bool,
     /// `in`, `leaving` (marked out, and still holds data) or `empty` (marked out, and no longer needed).
-    #[serde(default)]
     pub state: String,
     /// Its worst problem; null: it has none.
     pub condition: Option<crate::ObjectCondition>,
     /// Its I/O counters.
-    #[serde(default)]
     pub io: DeviceIo,
 }
 
@@ -213,7 +204,7 @@ pub struct ScrubReport {
     pub unread: u64,
     /// Bytes per second, if the pass runs at full speed.
     pub rate: Option<u64>,
-    /// The time left on the slowest device; null: not known, or an earlier release runs the pass.
+    /// The time left on the slowest device; null: not known.
     pub eta_seconds: Option<u64>,
     /// Damaged shards, the newest last.
     pub damage: Vec<Damage>,

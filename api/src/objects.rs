@@ -28,7 +28,6 @@ pub struct VolumeSummary {
     /// The limit on its live data.
     pub quota_bytes: Option<u64>,
     /// The percentage of its size that it reserves, by its own option or by its policy.
-    #[serde(default)]
     pub space_reservation_percent: u64,
     /// Its service address.
     pub address: Option<String>,

@@ -25,7 +25,6 @@ pub struct PolicyTerms {
     /// Whether its volumes must be encrypted. Encrypted volumes stay encrypted.
     pub encrypt: Option<bool>,
     /// The space reserved for each volume, as a percentage of its size, up to 400.
-    // Older daemons refuse unknown fields.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space_reservation_percent: Option<u64>,
 }

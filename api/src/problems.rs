@@ -104,10 +104,8 @@ pub struct Problem {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_step: Option<String>,
     /// The objects whose condition it affects.
-    #[serde(default)]
     pub objects: ProblemObjects,
     /// It reports a loss of data, but no block that is in use is known to be unreadable.
-    #[serde(default)]
     pub unconfirmed: bool,
     /// The ID of a running job that resolves it.
     #[serde(default, skip_serializing_if = "Option::is_none")]

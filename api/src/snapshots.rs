@@ -10,8 +10,7 @@ pub struct SnapshotInfo {
     pub volume: String,
     /// Its name.
     pub name: String,
-    /// Its ID in the cluster. Unlike a name, it is never reused. Empty: the host runs an older release.
-    #[serde(default)]
+    /// Its ID in the cluster. Unlike a name, it is never reused.
     pub id: String,
     /// When it was created, in milliseconds since 1970.
     pub created_millis: u64,
@@ -53,7 +52,6 @@ pub struct CreatedSnapshot {
     /// Its name.
     pub name: String,
     /// The snapshot of each volume.
-    #[serde(default)]
     pub snapshots: Vec<SnapshotInfo>,
 }
 

@@ -30,7 +30,6 @@ pub struct ClusterStatus {
     /// Version of this program.
     pub version: String,
     /// The cluster's feature version. The problem `UPGRADE_HELD` says that it is held.
-    #[serde(default)]
     pub feature_version: Option<u16>,
     /// NBD addresses; a volume's URI is one of these with its name.
     pub nbd: Vec<String>,
@@ -38,21 +37,17 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// Pools.
     pub pools: Vec<PoolStatus>,
-    /// The device classes; absent from older releases.
+    /// The device classes.
     pub classes: Option<Vec<crate::ClassStatus>>,
     /// Volumes.
     pub volumes: Vec<VolumeInfo>,
     /// The data that is being moved off devices.
-    #[serde(default)]
     pub moves: Vec<MoveStatus>,
     /// All background jobs, including those moves.
-    #[serde(default)]
     pub jobs: Vec<JobStatus>,
     /// Backup schedules.
-    #[serde(default)]
     pub backup_schedules: Vec<crate::BackupScheduleInfo>,
     /// The groups that are replicated to or from other sites.
-    #[serde(default)]
     pub replication: Vec<crate::ReplicationInfo>,
     /// The I/O counters of the process.
     pub counters: ProcessCounters,
@@ -129,19 +124,14 @@ pub struct MoveStatus {
     /// Why the move is blocked.
     pub waits_for: Option<String>,
     /// What unblocks it; `None` if it is not blocked, or continues by itself.
-    #[serde(default)]
     pub remedy: Option<String>,
     /// A target device is full.
-    #[serde(default)]
     pub lacks_room: bool,
     /// The device is offline and marked out. Its data is rebuilt from other devices, and the byte counts are estimates.
-    #[serde(default)]
     pub is_rebuilt: bool,
     /// The move is throttled in favour of guest I/O.
-    #[serde(default)]
     pub gives_way: bool,
-    /// The pool's option `rebuild-priority`: `guests` or `redundancy`; null from an older release.
-    #[serde(default)]
+    /// The pool's option `rebuild-priority`: `guests` or `redundancy`.
     pub priority: Option<String>,
 }
 
@@ -202,7 +192,6 @@ pub struct PoolStatus {
     #[schemars(with = "crate::schema::FailureDomain")]
     pub failure_domain: FailureDomain,
     /// The zones that share its replicas equally, if each has several. Its failure domain is then the host.
-    #[serde(default)]
     pub zones: Vec<String>,
     /// How many failure domains a healthy pool can lose.
     pub tolerates: usize,
@@ -211,10 +200,8 @@ pub struct PoolStatus {
     /// The number of offline positions in all placement groups.
     pub positions_down: usize,
     /// The names of the offline nodes and disks.
-    #[serde(default)]
     pub away: Vec<String>,
     /// How many of them must return before all requests can complete.
-    #[serde(default)]
     pub needed_back: usize,
     /// All positions.
     pub positions: usize,
@@ -225,30 +212,24 @@ pub struct PoolStatus {
     /// Failure domains that may be lost now before the metadata loses its quorum; null: all nodes share a process.
     pub quorum_survives: Option<usize>,
     /// A description for users: `whole` if the pool is healthy, otherwise what is wrong.
-    #[serde(default)]
     pub state: String,
     /// Its worst problem; null: it has none.
     pub condition: Option<crate::ObjectCondition>,
     /// `error` (writes are refused while it is full) or `wait` (they wait).
-    #[serde(default)]
     #[schemars(with = "crate::schema::OnFull")]
     pub on_full: OnFull,
     /// `allow` or `wait`: what happens to writes during an outage if there is no space for their redundancy.
-    #[serde(default)]
     #[schemars(with = "crate::schema::UnprotectedWrites")]
     pub unprotected_writes: UnprotectedWrites,
     /// All its volumes must be encrypted. Their own status says whether they are.
-    #[serde(default)]
     pub encrypt: bool,
     /// The default policy of its volumes; null: none.
     pub policy: Option<String>,
     /// How long a node or disk may be offline before its data is rebuilt; null: no automatic rebuild.
     pub rebuild_after_seconds: Option<u64>,
-    /// The option `rebuild-priority`: `guests` or `redundancy`; null from an older release.
-    #[serde(default)]
+    /// The option `rebuild-priority`: `guests` or `redundancy`.
     pub rebuild_priority: Option<String>,
     /// It has the option `rebuild-reserve`.
-    #[serde(default)]
     pub rebuild_reserve: bool,
     /// Its space usage.
     #[serde(flatten)]

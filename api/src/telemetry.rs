@@ -18,8 +18,7 @@ use xsan_types::Scheme;
 pub struct Overview {
     /// The time since the host began to collect it.
     pub age_millis: u64,
-    /// The cluster's time, in milliseconds since 1970. Older releases send none.
-    #[serde(default)]
+    /// The cluster's time, in milliseconds since 1970.
     pub now_millis: Option<u64>,
     /// The host reached a metadata quorum. Otherwise everything here may be stale.
     pub has_quorum: bool,
@@ -199,10 +198,8 @@ pub struct DiskHealth {
     /// The same for writes.
     pub write_latency_us: Option<u64>,
     /// The reads that it has failed in the last 24 hours, or since it was opened; null: its node does not report them.
-    #[serde(default)]
     pub read_errors: Option<u64>,
     /// How often damaged data was found or rewritten on it in that time.
-    #[serde(default)]
     pub damage_found: Option<u64>,
     /// Why it counts as slow; null: it does not.
     pub slow: Option<String>,

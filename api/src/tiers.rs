@@ -33,10 +33,8 @@ pub struct TierInfo {
     /// The volumes whose usage of the tier is not known yet.
     pub unknown: Vec<String>,
     /// The number of snapshots of the volumes that have data in the tier.
-    #[serde(default)]
     pub snapshots: usize,
     /// The clones of those volumes.
-    #[serde(default)]
     pub clones: Vec<String>,
     /// The volumes whose snapshots and clones keep data in the tier even after a recall, because they have changed their pool
     /// or are being encrypted.
@@ -50,10 +48,8 @@ pub struct TierInfo {
     /// The hosts that cannot use the tier.
     pub troubles: Vec<TierTrouble>,
     /// The volumes, including those in the trash, of which objects are known to be missing or damaged.
-    #[serde(default)]
     pub lost: Vec<String>,
     /// The scrub, which covers all tiers.
-    #[serde(default)]
     pub scrub: TierScrub,
 }
 

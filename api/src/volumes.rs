@@ -23,7 +23,7 @@ pub struct VolumeDetails {
 }
 
 /// The status of a volume.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeInfo {
     /// Its name.
     pub name: String,
@@ -51,13 +51,10 @@ pub struct VolumeInfo {
     /// Live data that a clone shares with its parents; `None`: unknown, or it is not a clone.
     pub borrowed_bytes: Option<u64>,
     /// Other pools that hold the shared data, and so determine its redundancy.
-    #[serde(default)]
     pub borrowed_from: Vec<String>,
     /// The clone is being flattened.
-    #[serde(default)]
     pub flattens: bool,
     /// The number of its snapshots.
-    #[serde(default)]
     pub snapshots: usize,
     /// Its snapshot schedule, if any.
     pub schedule: Option<SetSchedule>,
@@ -68,10 +65,8 @@ pub struct VolumeInfo {
     /// The limit on its live data; `None`: no limit.
     pub quota_bytes: Option<u64>,
     /// The percentage of its size that it reserves, by its own option or by its policy.
-    #[serde(default)]
     pub space_reservation_percent: u64,
     /// The same in bytes, without redundancy.
-    #[serde(default)]
     pub space_reservation_bytes: u64,
     /// The policy that applies to it, if any.
     pub policy: Option<String>,
@@ -88,14 +83,12 @@ pub struct VolumeInfo {
     /// `empty` (no data), `whole` (healthy), `unchecked` (being checked), `mending` (shards are missing on online devices; see
     /// `repair_waits`), `lacking` (degraded until hosts return), `waiting` (some requests wait for offline hosts), `damaged` (a scrub
     /// could not repair a shard) or `lost`. For a clone, it includes the data of its parents.
-    #[serde(default)]
     pub redundancy: String,
     /// Stored bytes that lack shards, and that one more loss would destroy even if all offline hosts returned. It includes overwritten
     /// data that is not reclaimed yet. Absent if it is not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub single_copy_bytes: Option<u64>,
     /// It is `lost` because segments are damaged beyond repair, but no block that it uses is known to be unreadable.
-    #[serde(default)]
     pub loss_unconfirmed: bool,
     /// Why a `mending` or `lacking` volume is not being repaired; `None`: repair is making progress, or the volume is neither.
     pub repair_waits: Option<crate::RepairWait>,
@@ -103,44 +96,34 @@ pub struct VolumeInfo {
     pub suspect: Option<String>,
     /// A recovery found newer data on the disks. The volume stays closed, and none of its space is freed, until the suspect mark is
     /// cleared.
-    #[serde(default)]
     pub held: bool,
     /// Its mark, while an import, a restore or a salvage has not finished writing it.
     pub incomplete: Option<crate::IncompleteInfo>,
     /// Another site is its primary, so it refuses clients.
-    #[serde(default)]
     pub is_replica: bool,
     /// Where some of its data still is, after an instant restore or import.
-    #[serde(default)]
     pub source: Option<crate::SourceInfo>,
     /// The names of the nodes that `redundancy` refers to: those to be repaired if it is `mending`, those with damaged shards if
     /// `damaged`, the offline ones if `waiting`, and the offline or else the full ones if `lacking`.
-    #[serde(default)]
     pub lacks: Vec<String>,
     /// It also lacks shards of a removed disk, which has no node.
-    #[serde(default)]
     pub lacks_removed_disk: bool,
     /// The node that serves it.
     pub node: Option<String>,
     /// The connections of its clients.
     pub clients: usize,
     /// The clients that use it without a known connection, for example since a restart of their daemon.
-    #[serde(default)]
     pub disconnected_clients: Vec<DisconnectedClient>,
     /// The clients with a certificate that are refused until they are unfenced.
-    #[serde(default)]
     pub fenced_certificates: Vec<String>,
     /// The IP addresses that are refused until they are unfenced. `unix/NODE` stands for a node's unidentified local clients.
     #[serde(default)]
     pub fenced_addresses: Vec<String>,
     /// The further pools that may hold its index.
-    #[serde(default)]
     pub index_pools: Vec<String>,
     /// The block devices of the volume and of its snapshots, on all hosts.
-    #[serde(default)]
     pub mapped_devices: Vec<MappedDevice>,
     /// Multiple clients may write to it at the same time.
-    #[serde(default)]
     pub shared: bool,
     /// The ownership generation, which increases with each new owner.
     pub generation: u64,
@@ -153,15 +136,12 @@ pub struct VolumeInfo {
     /// Guest latency since it was attached on this node; `None`: it is not attached.
     pub latency_us: Option<GuestLatency>,
     /// Its policy compresses new data.
-    #[serde(default)]
     pub compress: bool,
     /// Whether its data is encrypted at rest.
-    #[serde(default)]
     pub encryption: crate::Encryption,
     /// The IOPS that its policy reserves.
     pub reserved_iops: Option<u64>,
     /// It has recently received less than its reservation, although all other volumes were throttled.
-    #[serde(default)]
     pub reservation_missed: bool,
 }
 

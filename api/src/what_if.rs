@@ -23,10 +23,9 @@ pub struct Outlook {
     pub moves: Vec<String>,
     /// Why the remaining nodes could not rebuild all data; null: they could.
     pub no_rebuild: Option<String>,
-    /// Whether the metadata keeps its quorum; null: answered by an older release.
+    /// Whether the metadata keeps its quorum.
     pub quorum: Option<bool>,
     /// Volumes that are not known to stay readable.
-    #[serde(default)]
     pub volumes: Vec<VolumeOutlook>,
     /// The pools that overwrites can fill during the outage, so that guests wait, each with the fewest bytes that can do so.
     #[serde(default)]

@@ -77,7 +77,6 @@ pub struct DeviceLatency {
     /// Its ID.
     pub device: String,
     /// Its class, if any pool is limited to one. Only devices of one class are compared.
-    #[serde(default)]
     pub class: Option<String>,
     /// Of a read.
     pub read_us: u64,
@@ -232,9 +231,8 @@ fn findings(found: &Explanation, volume: &VolumeInfo) -> Vec<String> {
         let Some(usual) = usual else { continue };
         let (took, others) = (latency_in_words(slow.write_us), latency_in_words(usual));
         lines.push(format!(
-            "device {} on {} was slow during this measurement: a write took {took}, against {others} on other devices",
-            slow.device.get(..8).unwrap_or(&slow.device),
-            slow.node
+            "device {:.8} on {} was slow during this measurement: a write took {took}, against {others} on other devices",
+slow.device, slow.node
         ));
     }
     lines
@@ -258,19 +256,11 @@ mod tests {
         DeviceLatency { node, device, write_us, write_bytes: 4096, ..DeviceLatency::default() }
     }
 
-    fn volume() -> VolumeInfo {
-        serde_json::from_value(serde_json::json!({
-            "name": "vm1", "id": 1, "pool": "p", "size": 1, "ack": "replicated", "state": "serving", "reason": null,
-            "node": null, "clients": 1, "generation": 1, "uri": "", "engine": null
-        }))
-        .expect("a volume")
-    }
-
     #[test]
     fn only_the_actual_cause_of_throttling_is_named() {
         for (isolated_us, cause) in [(0, "reservations"), (9, "tenant-isolation")] {
             let found = Explanation { reads: 1, gave_way_us: 9, isolated_us, ..Explanation::default() };
-            let mut lines = findings(&found, &volume());
+            let mut lines = findings(&found, &VolumeInfo::default());
             lines.retain(|line| line.contains("throttled"));
             assert!(lines.len() == 1 && lines[0].contains(cause), "{lines:?}");
         }
@@ -278,7 +268,7 @@ mod tests {
 
     #[test]
     fn a_slow_disk_is_named_and_equal_ones_are_not() {
-        let volume = volume();
+        let volume = VolumeInfo::default();
         let with =
             |devices| Explanation { writes: 10, write_us: 9000, journal_us: 8000, devices, ..Explanation::default() };
         let lines = findings(&with(vec![device("n3", 9000), device("n1", 500), device("n2", 400)]), &volume);

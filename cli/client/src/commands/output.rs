@@ -378,7 +378,7 @@ pub(super) fn pool(pool: &PoolStatus) {
     if let Some(unit) = room.rebuildable_loss() {
         let (free, all) = (known(room.rebuildable_free_bytes), known(room.rebuildable_bytes));
         line!("safe free  {free} of {all}, so that a lost {unit} can be rebuilt");
-    } else if pool.tolerates > 0 && pool.rebuild_priority.is_some() {
+    } else if pool.tolerates > 0 {
         line!("safe free  not applicable: there is no spare {} or disk to rebuild onto", pool.failure_domain);
     }
     match (pool.rebuild_reserve, room.limit_bytes) {
@@ -627,10 +627,8 @@ pub(super) fn volume(volume: &VolumeInfo) {
 mod tests {
     #[test]
     fn a_move_of_unknown_size_shows_no_figures() {
-        let progress = serde_json::json!({
-            "pool": "p", "device": "d", "node": "n", "done_bytes": 0, "total_bytes": 0, "rate": 1, "eta_seconds": 0,
-        });
-        let progress = serde_json::from_value(progress).expect("a move");
+        let (pool, device, node) = ("p".into(), "d".into(), "n".into());
+        let progress = super::MoveStatus { pool, device, node, rate: 1, eta_seconds: Some(0), ..Default::default() };
         assert_eq!(super::moving(&progress), "pool p: moving data off device d of n: starting");
     }
 
