@@ -213,6 +213,11 @@ pub struct PoolStatus {
     pub quorum_survives: Option<usize>,
     /// A description for users: `whole` if the pool is healthy, otherwise what is wrong.
     pub state: String,
+    /// What `state` says is wrong, as `xsan status` shows it; null if the pool is whole.
+    pub fault: Option<String>,
+    /// The volumes that are moving to another pool.
+    #[serde(default)]
+    pub leaving_volumes: usize,
     /// Its worst problem; null: it has none.
     pub condition: Option<crate::ObjectCondition>,
     /// `error` (writes are refused while it is full) or `wait` (they wait).

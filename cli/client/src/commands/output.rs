@@ -37,14 +37,11 @@ const DESCRIBED: [HealthCode; 14] = [
     HealthCode::VOLUME_UNSERVED,
 ];
 
-/// The state of an object with its condition. Only an object without a problem is called healthy.
+/// The state of an object with its condition.  
 fn with_condition(state: String, condition: Option<&ObjectCondition>) -> String {
     let Some(ObjectCondition { code, label, .. }) = condition else { return state };
-    match state.strip_prefix("healthy") {
-        Some(rest) => format!("{label}{rest}"),
-        None if DESCRIBED.contains(code) && state.contains([' ', ',']) || state.contains(label.as_str()) => state,
-        None => format!("{state}, {label}"),
-    }
+    let is_described = DESCRIBED.contains(code) && state.contains([' ', ',']) || state.contains(label.as_str());
+    if is_described { state } else { format!("{state}, {label}") }
 }
 
 pub(super) fn status(status: &ClusterStatus) {
@@ -267,17 +264,14 @@ pub(super) fn outlook(lost: &str, outlook: &Outlook) {
     }
 }
 
-/// The API's state of a pool in standard terms. Its values cannot change, because scripts compare them.
+/// Only a pool without a problem is called healthy.
 fn pool_state(pool: &PoolStatus) -> String {
-    let state = &pool.state;
-    let text = if let Some(missing) = state.strip_prefix("without ") {
-        format!("degraded (missing {missing})")
-    } else if let Some(needed) = state.strip_prefix("waits for ") {
-        format!("waiting for {needed}")
-    } else {
-        state.strip_prefix("whole").map_or_else(|| state.to_owned(), |rest| format!("healthy{rest}"))
-    };
-    with_condition(text, pool.condition.as_ref())
+    let label = pool.condition.as_ref().map_or("healthy", |condition| &condition.label);
+    match (&pool.fault, pool.leaving_volumes) {
+        (Some(fault), _) => with_condition(fault.clone(), pool.condition.as_ref()),
+        (None, 0) => label.to_owned(),
+        (None, count) => format!("{label}; {} migrating to another pool", counted(count, "volume")),
+    }
 }
 
 fn committed(pool: &PoolStatus) -> String {

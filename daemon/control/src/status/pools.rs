@@ -4,6 +4,7 @@ use crate::health::Filling;
 use crate::survival::Survival;
 use crate::survival::offline::{has_too_few_shards, names_of_away, needs_redundancy, offline_devices};
 use std::collections::BTreeSet;
+use xsan_api::text::counted;
 use xsan_api::{PoolRoom, PoolStatus, VolumeInfo};
 use xsan_cluster::budget::Fit;
 use xsan_cluster::capacity::Room;
@@ -163,6 +164,7 @@ pub(super) fn pool_statuses(
         let with_trash: Vec<&VolumeInfo> = with_leaving.into_iter().chain(in_trash).collect();
         let trashed = view.trashed().map(|(volume, _)| volume).filter(|volume| volume.pool == pool.id);
         let trash_bytes = trashed.map(|volume| known.space(volume).map(|space| space.stored_bytes)).sum();
+        let (state, fault) = pool_state(&names, &waits_for, &with_trash, leaving, counted_trash);
         PoolStatus {
             name: pool.name.as_str().to_owned(),
             scheme: pool.scheme,
@@ -179,7 +181,9 @@ pub(super) fn pool_statuses(
             volumes: own.len(),
             survives: if has_losses { Some(0) } else { verdict.spare },
             quorum_survives: survival.quorum.spare(view, pool.failure_domain),
-            state: pool_state(&names, &waits_for, &with_trash, leaving, counted_trash),
+            state,
+            fault,
+            leaving_volumes: leaving,
             condition: None,
             away: names,
             needed_back: verdict.needed_back,
@@ -200,32 +204,36 @@ pub(super) fn pool_statuses(
     view.pools.values().zip(rooms).map(status).collect()
 }
 
-/// How a pool is, for people.
+/// [`PoolStatus::state`] and [`PoolStatus::fault`]. The former keeps its older words, because scripts compare them.
 fn pool_state(
     away: &[String],
     waits_for: &[String],
     volumes: &[&VolumeInfo],
     leaving: usize,
     trashed: usize,
-) -> String {
+) -> (String, Option<String>) {
     let count = |state: &str| volumes.iter().filter(|volume| volume.redundancy == state).count();
     // The list of volumes omits the trash, so the totals would seem to disagree.
     let trash = if trashed > 0 { format!(" (including {trashed} in the trash)") } else { String::new() };
     let of_all = |some: usize, what: &str| format!("{some} of {} volumes{trash} {what}", volumes.len());
     let unconfirmed = volumes.iter().filter(|volume| volume.loss_unconfirmed).count();
-    match (count("lost").saturating_sub(unconfirmed), away, count("mending"), count("unchecked")) {
-        (lost @ 1.., ..) if unconfirmed > 0 => format!("{}, {unconfirmed} more possibly", of_all(lost, "lost")),
-        (lost @ 1.., ..) => of_all(lost, "lost"),
+    let (lost, away, waits_for) = (count("lost").saturating_sub(unconfirmed), away.join(", "), waits_for.join(", "));
+    let fault = match (lost, count("damaged"), count("mending"), count("unchecked")) {
+        (1.., ..) if unconfirmed > 0 => format!("{}, {unconfirmed} more possibly", of_all(lost, "lost")),
+        (1.., ..) => of_all(lost, "lost"),
         _ if unconfirmed > 0 => of_all(unconfirmed, "possibly lost"),
-        _ if !waits_for.is_empty() && !volumes.is_empty() => format!("waits for {}", waits_for.join(", ")),
-        _ if count("damaged") > 0 => of_all(count("damaged"), "damaged"),
-        (_, [_, ..], ..) => format!("without {}", away.join(", ")),
+        _ if !waits_for.is_empty() && !volumes.is_empty() => {
+            return (format!("waits for {waits_for}"), Some(format!("waiting for {waits_for}")));
+        }
+        (_, some @ 1.., ..) => of_all(some, "damaged"),
+        _ if !away.is_empty() => return (format!("without {away}"), Some(format!("degraded (missing {away})"))),
         (_, _, 0, _) if count("lacking") > 0 => "degraded: a disk is full or has failed".to_owned(),
         (_, _, some @ 1.., _) => of_all(some, "degraded"),
-        (_, _, _, some @ 1..) => of_all(some, "being checked"),
-        _ if leaving > 0 => format!("whole; {} migrating to another pool", xsan_api::text::counted(leaving, "volume")),
-        _ => "whole".to_owned(),
-    }
+        (.., some @ 1..) => of_all(some, "being checked"),
+        _ if leaving > 0 => return (format!("whole; {} migrating to another pool", counted(leaving, "volume")), None),
+        _ => return ("whole".to_owned(), None),
+    };
+    (fault.clone(), Some(fault))
 }
 
 #[cfg(test)]
