@@ -11,12 +11,7 @@ pub struct Event {
     pub number: u64,
     /// When this process saw the event, in milliseconds since 1970.
     pub at_millis: u64,
-    /// The kind of event: `node_state`, `node_joined`, `node_removed`, `node_renamed`, `pool_made`, `pool_removed`, `volume_made`,
-    /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`,
-    /// `volume_restored`, `volume_moved`, `volume_flattened`, `volume_suspect`, `redundancy_lost`, `redundancy_back`,
-    /// `device_full`, `device_has_room`, `volume_full`, `damage_found`, `data_lost`, `pool_set`, `volume_set`,
-    /// `rebuild_began`, `rebuild_ended`, `device_added`, `device_removed`, `device_taken_in`, `key_rotated`, `maintenance`, `job`,
-    /// `job_failed`, `problem_began`, `problem_ended`, and others (docs/protocol/admin.md).
+    /// The kind of event, such as `node_state`, `volume_made` or `problem_began`. All are listed in docs/protocol/admin.md.
     pub kind: String,
     /// The node, pool or volume.
     pub subject: String,

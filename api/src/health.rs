@@ -74,9 +74,10 @@ impl ObjectKind {
 }
 
 /// The part that a problem has in an incident (docs/design/notifications.md#incidents).
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Role {
     /// It is an incident of its own.
+    #[default]
     Alone,
     CauseOf(&'static str),
     ConsequenceOf(&'static str),
@@ -85,6 +86,7 @@ pub(crate) enum Role {
 }
 
 /// What is known about a health code.
+#[derive(Default)]
 pub struct Description {
     /// What has happened.
     pub meaning: &'static str,
@@ -103,20 +105,6 @@ pub struct Description {
     /// What lists show. Without one, the code is spelled out: `NEW_CODE` becomes "new code".
     pub(crate) label: Option<&'static str>,
     pub(crate) role: Role,
-}
-
-impl Description {
-    pub(crate) const UNKNOWN: Self = Self {
-        meaning: "",
-        severities: &[],
-        subject: None,
-        action: "",
-        page: "",
-        stalls: false,
-        may_block: false,
-        label: None,
-        role: Role::Alone,
-    };
 }
 
 /// Declares the codes. The comment of each is its meaning, and the fields are those of [`Description`].
@@ -151,9 +139,9 @@ macro_rules! health_codes {
                     $(Self::$code => Description {
                         meaning: concat!($($meaning),+).trim_ascii_start(),
                         $($field: $value,)+
-                        ..Description::UNKNOWN
+                        ..Description::default()
                     },)+
-                    Self::Other(_) => Description::UNKNOWN,
+                    Self::Other(_) => Description::default(),
                 }
             }
         }

@@ -17,43 +17,19 @@ pub struct Incident<'a> {
     pub consequences: Vec<&'a Problem>,
 }
 
-/// What exists besides a problem, and may explain it.
-struct Context<'a> {
-    /// The incidents that have a cause.
-    caused: BTreeSet<&'a str>,
-    has_full_pool: bool,
-    offline_devices: BTreeSet<&'a String>,
-}
-
-impl<'a> Context<'a> {
-    fn of(problems: &[&'a Problem]) -> Self {
-        let cause = |problem: &&'a Problem| match problem.code.description().role {
-            Role::CauseOf(key) if problem.affects_health() => Some((key, *problem)),
-            _ => None,
-        };
-        let causes = || problems.iter().filter_map(cause);
-        let outages = causes().filter(|(key, _)| *key == OUTAGE);
-        Self {
-            caused: causes().map(|(key, _)| key).collect(),
-            has_full_pool: causes().any(|(_, problem)| problem.code == HealthCode::POOL_FULL),
-            offline_devices: outages.flat_map(|(_, problem)| &problem.objects.devices).collect(),
-        }
-    }
-
-    /// The incident of a problem, and whether the problem is a cause.
-    fn classify(&self, problem: &'a Problem) -> (&'a str, bool) {
-        let is_offline = || problem.objects.devices.iter().any(|device| self.offline_devices.contains(device));
-        let alone = (problem.code.as_str(), true);
-        match problem.code.description().role {
-            _ if problem.code == HealthCode::VOLUME_WAITS && self.has_full_pool => (SPACE, false),
-            Role::CauseOf(DISKS) if is_offline() => (OUTAGE, false),
-            Role::CauseOf(key) => (key, true),
-            Role::ConsequenceOf(key) => (key, false),
-            Role::MayFollow(keys) => {
-                keys.iter().find(|key| self.caused.contains(**key)).map_or(alone, |key| (key, false))
-            }
-            Role::Alone => alone,
-        }
+/// The incident of a problem, and whether the problem is a cause. `causes` are the problems that can explain it, by incident.
+fn classify<'a>(problem: &'a Problem, causes: &BTreeMap<&str, Vec<&Problem>>) -> (&'a str, bool) {
+    let causes_of = |key| causes.get(key).into_iter().flatten();
+    let is_offline = |device: &String| causes_of(OUTAGE).any(|cause| cause.concerns(ObjectKind::Device, device));
+    let has_full_pool = || causes_of(SPACE).any(|cause| cause.code == HealthCode::POOL_FULL);
+    let alone = (problem.code.as_str(), true);
+    match problem.code.description().role {
+        _ if problem.code == HealthCode::VOLUME_WAITS && has_full_pool() => (SPACE, false),
+        Role::CauseOf(DISKS) if problem.objects.devices.iter().any(is_offline) => (OUTAGE, false),
+        Role::CauseOf(key) => (key, true),
+        Role::ConsequenceOf(key) => (key, false),
+        Role::MayFollow(keys) => keys.iter().find(|key| causes.contains_key(**key)).map_or(alone, |key| (key, false)),
+        Role::Alone => alone,
     }
 }
 
@@ -67,10 +43,15 @@ pub fn object_of(cause: &Problem) -> (&str, Option<&str>) {
 pub fn incidents<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Vec<Incident<'a>> {
     let mut problems: Vec<&Problem> = problems.into_iter().collect();
     problems.sort_by_cached_key(|problem| Reverse(problem.rank()));
-    let (context, mut places, mut objects) = (Context::of(&problems), BTreeMap::new(), BTreeSet::new());
+    let (mut causes, mut places, mut objects) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new(), BTreeSet::new());
+    for &problem in problems.iter().filter(|problem| problem.affects_health()) {
+        if let Role::CauseOf(key) = problem.code.description().role {
+            causes.entry(key).or_default().push(problem);
+        }
+    }
     let mut all: Vec<Incident<'a>> = Vec::new();
     for problem in problems {
-        let (key, is_cause) = context.classify(problem);
+        let (key, is_cause) = classify(problem, &causes);
         let place = *places.entry(key).or_insert(all.len());
         if place == all.len() {
             all.push(Incident { key, causes: Vec::new(), consequences: Vec::new() });

@@ -218,9 +218,9 @@ fn obstacle(
 mod tests {
     use super::*;
     use crate::headroom::check_room;
-    use raft_meta::{AckPolicy, ClassCommand};
+    use raft_meta::ClassCommand;
     use xsan_cluster::report::DeviceReport;
-    use xsan_types::{ClusterId, NodeId, PoolId, Scheme};
+    use xsan_types::{NodeId, PoolId, Scheme};
 
     const GIB: u64 = 1 << 30;
 
@@ -234,21 +234,7 @@ mod tests {
     }
 
     fn with_scheme(nodes: u32, scheme: Scheme) -> MetaState {
-        let mut state = MetaState::new(ClusterId(1), false);
-        for number in 1..=nodes {
-            let [name, host] = [format!("n{number}"), format!("h{number}")].map(|text| text.parse().expect("a name"));
-            let (node, device, capacity) = (NodeId(number), device(number), 10 * GIB);
-            let commands = [
-                Command::AddNode { name, host, rack: None, zone: None },
-                Command::AddDevice { device, node, capacity },
-                Command::SetNodeState { node, state: NodeState::Up },
-            ];
-            commands.iter().for_each(|command| drop(state.apply(command).expect("done")));
-        }
-        let name = "p".parse().expect("a name");
-        let ack = AckPolicy::Replicated;
-        let pool = Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(64), ack };
-        state.apply(&pool).expect("a pool");
+        let mut state = crate::headroom::tests::cluster(scheme, Some(64), &vec![&[10][..]; nodes as usize]);
         state.apply(&Command::SetRebuildAfter { pool: PoolId(1), seconds: 600 }).expect("set");
         state
     }

@@ -310,7 +310,7 @@ pub(crate) fn check_room_for_rebuild(
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use raft_meta::options::{REBUILD_RESERVE, Target};
     use raft_meta::{AckPolicy, Command};
@@ -319,20 +319,20 @@ mod tests {
     use xsan_placement::FailureDomain;
     use xsan_types::{ClusterId, PoolId, Scheme};
 
-    /// Hosts with disks of these sizes in GiB, and a pool.
-    fn cluster(scheme: Scheme, hosts: &[&[u64]]) -> MetaState {
+    /// Hosts with disks of these sizes in GiB, and a pool. The first disk of node N is device N.
+    pub(crate) fn cluster(scheme: Scheme, pg_count: Option<u32>, hosts: &[&[u64]]) -> MetaState {
         let mut state = MetaState::new(ClusterId(1), false);
         for (number, disks) in (1_u32..).zip(hosts) {
             let [name, host] = [format!("n{number}"), format!("h{number}")].map(|text| text.parse().expect("a name"));
             let node = NodeId(number);
             state.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
-            for (id, gib) in (u128::from(number) * 100..).zip(*disks) {
+            for (id, gib) in (u128::from(number)..).step_by(100).zip(*disks) {
                 state.apply(&Command::AddDevice { device: DeviceId(id), node, capacity: gib << 30 }).expect("added");
             }
             state.apply(&Command::SetNodeState { node, state: NodeState::Up }).expect("up");
         }
         let (name, ack) = ("p".parse().expect("a name"), AckPolicy::Replicated);
-        state.apply(&Command::CreatePool { name, scheme, failure_domain: None, pg_count: None, ack }).expect("a pool");
+        state.apply(&Command::CreatePool { name, scheme, failure_domain: None, pg_count, ack }).expect("a pool");
         state
     }
 
@@ -362,10 +362,10 @@ mod tests {
         let (one, three): (&[u64], &[u64]) = (&[100], &[100, 100, 100]);
         let unequal: &[&[u64]] = &[&[400, 100], &[200, 100], &[200], &[100, 100], &[100]];
         let clusters = [
-            cluster(narrow, &[one; 4]),
-            cluster(narrow, unequal),
-            cluster(wide, &[three; 7]),
-            cluster(wide, &[three; 6]),
+            cluster(narrow, None, &[one; 4]),
+            cluster(narrow, None, unequal),
+            cluster(wide, None, &[three; 7]),
+            cluster(wide, None, &[three; 6]),
         ];
         for (number, state) in clusters.iter().enumerate() {
             assert!(rebuilds_at(state, 100), "cluster {number}");
@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     fn garbage_at_the_limit_of_a_rebuild_reserve_does_not_prevent_the_rebuild() {
-        let mut state = cluster(Scheme::rs(2, 1).expect("a scheme"), &[&[100], &[100], &[100], &[100]]);
+        let mut state = cluster(Scheme::rs(2, 1).expect("a scheme"), None, &[&[100], &[100], &[100], &[100]]);
         assert!(!rebuilds_at(&state, 106), "without a reserve, nothing says that this is garbage");
         let (name, pool) = ("v".parse().expect("a name"), PoolId(1));
         state.apply(&Command::CreateVolume { name, pool, size: 1 << 40, ack: None }).expect("a volume");

@@ -145,13 +145,12 @@ impl Message {
     pub(crate) fn new(origin: Origin, incident: &str, change: Change, description: Description) -> Self {
         let (Origin { cluster, shown, node, at_millis }, Description { title, severity, text, problems }) =
             (origin, description);
+        let level = severity.as_str().to_uppercase();
         let (kind, introduction) = match change {
-            Change::Began => (severity.as_str().to_uppercase(), ""),
-            Change::Worsened => {
-                (format!("{}, worse", severity.as_str().to_uppercase()), "The situation has become worse.\n\n")
-            }
+            Change::Began => (level, ""),
+            Change::Worsened => (format!("{level}, worse"), "The situation has become worse.\n\n"),
             Change::Improved => ("Improved".to_owned(), "A part of the problem has ended. This remains:\n\n"),
-            Change::Reminder => (format!("{}, still", severity.as_str().to_uppercase()), "This problem continues.\n\n"),
+            Change::Reminder => (format!("{level}, still"), "This problem continues.\n\n"),
             Change::Resolved => ("Resolved".to_owned(), ""),
             Change::Test => ("Test".to_owned(), ""),
         };
@@ -169,8 +168,7 @@ impl Message {
     }
 
     pub(crate) fn post(&self, kind: NotificationKind) -> Post {
-        let end = (0..=self.text.len().min(TEXT_BYTES_MAX)).rfind(|at| self.text.is_char_boundary(*at));
-        let (title, text) = (&self.title, &self.text[..end.unwrap_or(0)]);
+        let (title, text) = (&self.title, &self.text[..self.text.floor_char_boundary(TEXT_BYTES_MAX)]);
         let by_severity = |[info, warning, error]: [u8; 3]| match self.severity {
             Severity::Info => info,
             Severity::Warning => warning,

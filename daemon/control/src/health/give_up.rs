@@ -16,10 +16,6 @@ fn device_command(device: &str) -> String {
     format!("`{}`", command!("device remove {} --accept-data-loss", device))
 }
 
-fn replace_step(device: &str) -> String {
-    format!("`{}` with a blank disk", command!("device replace {} PATH", device))
-}
-
 fn check_or_replace(node: &str, replace: &str) -> String {
     format!(
         "check the disk and its cable; if the fault has passed, the device returns by itself, or at once with \
@@ -33,16 +29,19 @@ fn accept_older_copy(node: &NodeStatus, device: &DeviceInfo) -> Option<String> {
     Some(format!("on {}, run `{}`", node.name, command!("device add {} --accept-data-loss", copy.path.display())))
 }
 
+/// Whether the data of a device counts: it is neither emptied nor given up.
+pub(super) fn is_needed(device: &DeviceInfo) -> bool {
+    !device.given_up && device.state != "empty"
+}
+
 /// Whether a node had data, and all of it was given up. Bringing it back restores none.
 pub(super) fn is_given_up(node: &NodeStatus) -> bool {
-    node.devices.iter().any(|device| device.given_up)
-        && node.devices.iter().all(|device| device.given_up || device.state == "empty")
+    node.devices.iter().any(|device| device.given_up) && !node.devices.iter().any(is_needed)
 }
 
 /// Whether a node has a disk that is offline, and whose data counts again when it returns.
 pub(super) fn has_disk_to_return(node: &NodeStatus) -> bool {
-    let mut needed = node.devices.iter().filter(|device| !device.given_up && device.state != "empty");
-    needed.any(|device| !serves(node) || device.missing || device.failed)
+    node.devices.iter().any(|device| is_needed(device) && (!serves(node) || device.missing || device.failed))
 }
 
 impl Seen<'_> {
@@ -66,8 +65,7 @@ impl Seen<'_> {
     pub(super) fn or_give_up(&self, is_meant: impl Fn(&DeviceInfo) -> bool) -> String {
         let (mut commands, mut copies) = (Vec::new(), String::new());
         for node in self.nodes.iter().filter(|_| self.facts.metadata_answers) {
-            let needed = |device: &&DeviceInfo| !device.given_up && device.state != "empty" && is_meant(device);
-            let mut devices = node.devices.iter().filter(needed);
+            let mut devices = node.devices.iter().filter(|device| is_needed(device) && is_meant(device));
             if node.state == "down" {
                 commands.extend(devices.next().map(|_| node_command(&node.name)));
             } else {
@@ -101,14 +99,11 @@ impl Seen<'_> {
     /// What to do about a disk that is missing or has failed.
     pub(super) fn advice_for_disk(&self, node: &NodeStatus, device: &DeviceInfo) -> Advice {
         let (name, id) = (&node.name, &device.id);
+        let finish = format!("run `{}` to finish removing it", command!("device remove {}", id));
         if device.given_up {
-            return format!(
-                "the device was marked lost and cannot be added again; run `{}` to finish removing it",
-                command!("device remove {}", id)
-            )
-            .into();
+            return format!("the device was marked lost and cannot be added again; {finish}").into();
         }
-        let replace = replace_step(id);
+        let replace = format!("`{}` with a blank disk", command!("device replace {} PATH", id));
         let give_up = device_command(id);
         if let Some(accept) = accept_older_copy(node, device) {
             let or_replace = if self.loss_without(id).is_none() { format!(", or {replace}") } else { String::new() };
@@ -134,11 +129,7 @@ impl Seen<'_> {
         match device.state.as_str() {
             _ if device.missing => Advice::steps(format!("{back}, or {replace}"), remove),
             "in" => Advice::steps(check_or_replace(name, &replace), remove),
-            _ => format!(
-                "run `{}` to finish removing it; if that waits, give the disk up with {give_up}",
-                command!("device remove {}", id)
-            )
-            .into(),
+            _ => format!("{finish}; if that waits, give the disk up with {give_up}").into(),
         }
     }
 }
@@ -177,10 +168,8 @@ fn next_step_to_delete(view: &MetaState, pool: &Pool, left: usize) -> String {
     if let Some(owner) = view.data_pool(pool.id).and_then(|owner| view.pools.get(&owner)) {
         return match view.classes_of(owner.id).journal {
             Some(_) => {
-                format!(
-                    "move the index to the data disks with `{}`",
-                    command!("pool set {} --journal-class none", owner.name)
-                )
+                let command = command!("pool set {} --journal-class none", owner.name);
+                format!("move the index to the data disks with `{command}`")
             }
             None => next_step_to_delete(view, owner, left),
         };
@@ -205,10 +194,8 @@ fn next_step_to_delete(view: &MetaState, pool: &Pool, left: usize) -> String {
             // The command would delete the other volume of that name.
             Some(_) => format!("wait until the deleted volume {name} expires from the trash (see `xsan volume trash`)"),
             None => {
-                format!(
-                    "purge the volume in the trash that still uses the pool (`{}`)",
-                    command!("volume delete {} --now", name)
-                )
+                let purge = command!("volume delete {} --now", name);
+                format!("purge the volume in the trash that still uses the pool (`{purge}`)")
             }
         }
     } else if users().next().is_some() {

@@ -46,8 +46,8 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
             .clone_into(&mut symptom.message);
         symptom.advise(&advice);
     }
-    problems
-        .push(HealthCode::METADATA_ROLLED_BACK.problem("metadata", message, advice).about(ObjectKind::Node, &behind));
+    let problem = HealthCode::METADATA_ROLLED_BACK.problem("metadata", message, advice);
+    problems.push(problem.about(ObjectKind::Node, &behind));
 }
 
 /// Warns before guests wait for kept garbage. Corrects the advice for full pools, where deleting would not help.

@@ -1,6 +1,6 @@
 //! Problems and advice that follow from what survives (docs/design/management.md#survival).
 
-use super::give_up::{is_given_up, node_command};
+use super::give_up::{is_given_up, is_needed, node_command};
 use super::links::{advice_for, causes};
 use super::{Seen, is_stalled, of_volumes, these};
 use crate::headroom::check_without;
@@ -137,7 +137,7 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> Advice {
         return Advice::steps(restart, "; it cannot be replaced or removed while the metadata has no quorum");
     }
     let (devices, replace, give_up) = (seen.devices_of(node), seen.replace_command(node), node_command(name));
-    let is_unneeded = node.devices.iter().all(|device| device.given_up || device.state == "empty");
+    let is_unneeded = !node.devices.iter().any(is_needed);
     if seen.view.is_left_out(NodeId(node.id)) {
         let remove = if is_unneeded { format!("`{}`", command!("node remove {}", name)) } else { give_up };
         let consent = match seen.view.volumes.keys().any(|id| seen.view.suspicion(*id).is_some()) {

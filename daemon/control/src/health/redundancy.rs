@@ -1,6 +1,6 @@
 //! Volumes whose shards are missing, damaged or not checked. Those in the trash count: clones read them, and they can be restored.
 
-use super::give_up::{has_disk_to_return, is_given_up};
+use super::give_up::{has_disk_to_return, is_given_up, is_needed};
 use super::{Seen, serves, subject, these, volume_names};
 use crate::headroom::is_undersized;
 use crate::survival::offline::check_blocked_by;
@@ -132,8 +132,8 @@ pub(super) fn damage(seen: &Seen<'_>, node: &NodeStatus, found: &mut Vec<Problem
     let mut counts: BTreeMap<_, usize> = BTreeMap::new();
     for damage in node.scrub.iter().flat_map(|report| &report.damage) {
         // A device that does not work has its own problem, and all its shards count as missing.
-        let mut working = node.devices.iter().filter(|one| !(one.failed || one.missing || one.given_up));
-        let is_held = working.any(|one| one.id == damage.device.to_string() && one.state != "empty");
+        let mut working = node.devices.iter().filter(|one| is_needed(one) && !one.failed && !one.missing);
+        let is_held = working.any(|one| one.id == damage.device.to_string());
         if let Some(left) = damage.left.as_ref().filter(|_| is_held) {
             *counts.entry((damage.volume, damage.device, left)).or_default() += 1;
         }

@@ -32,8 +32,8 @@ pub(super) fn check(seen: &Seen<'_>, found: &mut Vec<Problem>) {
     let away = away.filter(|node| !(seen.facts.metadata_answers && give_up::is_given_up(node)));
     let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
     let names = away.join(", ");
-    let mut devices = seen.nodes.iter().flat_map(|node| &node.devices).filter(|device| !device.given_up);
-    let has_unusable_disk = devices.any(|device| (device.missing || device.failed) && device.state != "empty");
+    let mut devices = seen.nodes.iter().flat_map(|node| &node.devices);
+    let has_unusable_disk = devices.any(|device| give_up::is_needed(device) && (device.missing || device.failed));
     let has_return = seen.facts.metadata_answers && !just_returned(seen.facts).is_empty();
     // One without a reason of its own waits with its pool, and that is told once for all of them.
     let waits =
