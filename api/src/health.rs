@@ -85,6 +85,21 @@ pub(crate) enum Role {
     MayFollow(&'static [&'static str]),
 }
 
+/// An event that some problems record besides `problem_began` (docs/design/management.md#events).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Alarm {
+    /// `redundancy_lost`, and later `redundancy_back`.
+    RedundancyLost,
+    /// `data_lost`.
+    DataLost,
+    /// `volume_full`.
+    VolumeFull,
+    /// `volume_write_conflict`.
+    WriteConflict,
+    /// `device_full`, and later `device_has_room`.
+    DeviceFull,
+}
+
 /// What is known about a health code.
 #[derive(Default)]
 pub struct Description {
@@ -105,6 +120,8 @@ pub struct Description {
     /// What lists show. Without one, the code is spelled out: `NEW_CODE` becomes "new code".
     pub(crate) label: Option<&'static str>,
     pub(crate) role: Role,
+    /// The alarm that all its problems raise.
+    pub(crate) alarm: Option<Alarm>,
 }
 
 /// Declares the codes. The comment of each is its meaning, and the fields are those of [`Description`].

@@ -5,7 +5,7 @@
 use crate::health::ObjectKind::{Node, Pool, Volume};
 use crate::health::Role::{CauseOf, ConsequenceOf, MayFollow};
 use crate::health::Severity::{Error, Info, Notice, Warning};
-use crate::health::{BACKUPS, DISKS, OUTAGE, REPLICATION, SPACE, health_codes};
+use crate::health::{Alarm, BACKUPS, DISKS, OUTAGE, REPLICATION, SPACE, health_codes};
 use std::fmt;
 
 health_codes! {
@@ -17,6 +17,7 @@ health_codes! {
         page: "recover/lost-data.md",
         label: Some("data lost"),
         stalls: true,
+        alarm: Some(Alarm::DataLost),
     }
     /// Objects of a volume are missing from the cold tier, or are damaged. Reads of that data fail.
     COLD_DATA_LOST {
@@ -35,6 +36,7 @@ health_codes! {
         page: "operate/scrub.md",
         label: Some("damaged"),
         stalls: true,
+        alarm: Some(Alarm::RedundancyLost),
     }
     /// A host lacks the cluster key or has a wrong one, and cannot serve encrypted volumes, now or after its next
     /// restart. It is an error if no online host has the key.
@@ -74,6 +76,7 @@ health_codes! {
         label: Some("unavailable"),
         stalls: true,
         role: ConsequenceOf(OUTAGE),
+        alarm: Some(Alarm::RedundancyLost),
     }
     /// More failure domains of a pool are offline than its scheme tolerates.
     POOL_STALLED {
@@ -201,6 +204,7 @@ health_codes! {
         page: "operate/rebuild.md",
         label: Some("degraded"),
         role: ConsequenceOf(OUTAGE),
+        alarm: Some(Alarm::RedundancyLost),
     }
     /// The newest writes of a volume have fewer journal copies than its scheme requires.
     JOURNAL_SHORT {
@@ -252,6 +256,7 @@ health_codes! {
         page: "operate/capacity.md",
         label: Some("disk full"),
         role: MayFollow(&[SPACE]),
+        alarm: Some(Alarm::DeviceFull),
     }
     /// The space reservations of a pool no longer fit, for example because disks were removed. Writes within a
     /// reservation may fail.

@@ -1,6 +1,7 @@
 //! The problems that `xsan health` reports, the objects that they concern, and the conditions that follow from them
 //! (docs/design/management.md#problems-and-conditions).
 
+use crate::health::Alarm;
 use crate::{HealthCode, ObjectKind, Severity};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -110,6 +111,9 @@ pub struct Problem {
     /// The ID of a running job that resolves it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<String>,
+    /// The alarm that it raises. Only the host that has found the problem knows it.
+    #[serde(skip)]
+    pub alarm: Option<Alarm>,
 }
 
 impl HealthCode {
@@ -133,6 +137,7 @@ impl HealthCode {
             objects,
             unconfirmed: false,
             job: None,
+            alarm: description.alarm,
         }
     }
 }

@@ -1,136 +1,13 @@
-//! Derives events from two states of the metadata, and from successive reports of the nodes.
+//! Derives events from two states of the metadata.
 
 use crate::health::suspects;
-use crate::survival::offline::needs_redundancy;
 use raft_meta::detector::Reason;
 use raft_meta::{Job, MetaState, NodeState, Volume};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use xsan_api::text::{counted, exact_duration};
+use std::collections::{BTreeSet, VecDeque};
+use xsan_api::text::exact_duration;
 use xsan_api::{Event, NodeChange};
-use xsan_cluster::events::News;
-use xsan_cluster::redundancy::{Condition, Known};
-use xsan_cluster::report::{Fault, Reports, WaitCause, is_full};
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, PoolId, VolumeId, format_bytes};
-
-/// A device has room again when this part of it is free. With less it would be told again and again while it is cleaned.
-const ROOM_AGAIN: u64 = 8;
-
-/// Whether no data belongs on a device that is away, or comes from one.
-fn all_there(view: &MetaState, known: &Known<'_>) -> bool {
-    view.devices.keys().filter(|device| view.is_placed(**device)).all(|device| known.is_present(*device))
-}
-
-/// Pools with a position on a node that is down, or on a device that was given up.
-fn degraded_pools(view: &MetaState) -> BTreeSet<PoolId> {
-    let down = view.nodes.values().filter(|node| node.state == NodeState::Down);
-    let offline = down.flat_map(|node| view.devices_of(node.id)).map(|device| device.id);
-    let given_up = view.lost_devices.iter().chain(view.removed_devices.iter()).copied();
-    let devices: Vec<DeviceId> = offline.chain(given_up).collect();
-    let short = view.pools.values().filter(|pool| devices.iter().any(|device| pool.table.holds(*device)));
-    short.map(|pool| pool.id).collect()
-}
-
-/// What the leader saw last.
-#[derive(Default)]
-pub struct Watch {
-    lacking: bool,
-    full: BTreeSet<DeviceId>,
-    /// Volumes whose writes found no room.
-    refused: BTreeSet<VolumeId>,
-    /// Volumes with lost segments, and whether their loss was ever confirmed.
-    lost: BTreeMap<VolumeId, bool>,
-    /// The messages of the write conflicts.
-    conflicts: BTreeSet<String>,
-}
-
-impl Watch {
-    /// What has changed since.
-    pub fn news(&mut self, view: &MetaState, known: &Known<'_>, reports: &Reports) -> News {
-        let mut news = News::new();
-        let short = degraded_pools(view);
-        let (mut lacking, mut unchecked) = (0, 0);
-        for volume in view.live_volumes().filter(|volume| needs_redundancy(view, known, volume)) {
-            let condition = known.condition(volume);
-            lacking += usize::from(match condition {
-                Condition::Blank => false,
-                _ if !known.damaged(volume).is_empty() => true,
-                // What is known of an idle volume stays as it is while a host is away.
-                Condition::Whole | Condition::Unchecked => view.pools_of(volume).any(|pool| short.contains(&pool)),
-                Condition::Lacks(_) | Condition::Closed(_) => true,
-            });
-            unchecked += usize::from(condition == Condition::Unchecked);
-        }
-        if lacking > 0 && !self.lacking {
-            let text = format!("{} degraded: see `xsan health`", counted(lacking, "volume"));
-            news.push(("redundancy_lost".into(), "volumes".into(), text));
-            self.lacking = true;
-        } else if lacking + unchecked == 0 && all_there(view, known) && std::mem::take(&mut self.lacking) {
-            let text = "all volumes have full redundancy again".to_owned();
-            news.push(("redundancy_back".into(), "volumes".into(), text));
-        }
-        self.look_for_losses(view, known, &mut news);
-        self.look_for_refusals(view, reports, &mut news);
-        let before = std::mem::take(&mut self.conflicts);
-        for problem in crate::health::write_conflicts(view, &reports.all().collect::<Vec<_>>()) {
-            if self.conflicts.insert(problem.message.clone()) && !before.contains(&problem.message) {
-                news.push(("volume_write_conflict".into(), problem.subject, problem.message));
-            }
-        }
-        for device in reports.all().flat_map(|report| &report.devices) {
-            let node = view.devices.get(&device.id).and_then(|record| view.node(record.node));
-            let node = node.map_or_else(String::new, |node| node.name.to_string());
-            if is_full(device.capacity, device.used) {
-                if self.full.insert(device.id) {
-                    let text = format!("device {} of node {node} is full", device.id);
-                    news.push(("device_full".into(), node, text));
-                }
-            } else if !is_full(device.capacity, device.used + device.capacity / ROOM_AGAIN)
-                && self.full.remove(&device.id)
-            {
-                let text = format!("device {} of node {node} has free space again", device.id);
-                news.push(("device_has_room".into(), node, text));
-            }
-        }
-        news
-    }
-}
-
-impl Watch {
-    fn look_for_losses(&mut self, view: &MetaState, known: &Known<'_>, news: &mut News) {
-        let before = std::mem::take(&mut self.lost);
-        for volume in view.live_volumes() {
-            let Condition::Closed(Fault { is_lost: true, is_unconfirmed, why }) = known.condition(volume) else {
-                continue;
-            };
-            let was_confirmed = before.get(&volume.id).copied();
-            let is_confirmed = !is_unconfirmed || was_confirmed == Some(true);
-            self.lost.insert(volume.id, is_confirmed);
-            if was_confirmed != Some(is_confirmed) {
-                news.push(("data_lost".into(), volume.name.to_string(), why));
-            }
-        }
-    }
-
-    fn look_for_refusals(&mut self, view: &MetaState, reports: &Reports, news: &mut News) {
-        let served = reports.all().flat_map(|report| &report.volumes);
-        let lacks = served.filter(|(_, reported)| reported.waits_for(WaitCause::NoSpace)).map(|(id, _)| *id);
-        let lacks: BTreeSet<VolumeId> = lacks.collect();
-        let name = |id: &VolumeId| view.volume(*id).map(|volume| volume.name.to_string());
-        for name in lacks.difference(&self.refused).filter_map(name) {
-            news.push((
-                "volume_full".into(),
-                name.clone(),
-                format!("the pool of volume {name} has no free space for its writes"),
-            ));
-        }
-        // Told once, until there is room: whoever does not ask for any has none.
-        if self.full.is_empty() {
-            self.refused.clear();
-        }
-        self.refused.extend(lacks);
-    }
-}
 
 type Happened = (&'static str, String, String);
 

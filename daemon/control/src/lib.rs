@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod absence;
+pub mod alarms;
 pub mod backups;
 pub mod classes;
 pub mod events;

@@ -3,6 +3,7 @@
 use super::Seen;
 use raft_meta::fences::{client_name, is_lasting};
 use raft_meta::{ClientId, MetaState};
+use xsan_api::health::Alarm;
 use xsan_api::{ClientState, HealthCode, ObjectKind, Problem, command};
 use xsan_cluster::report::{Facts, FrozenGuest, KeptOut, LockedOut, NodeReport, WriteConflict, disconnected_client};
 use xsan_env::quote;
@@ -76,7 +77,8 @@ fn is_running(view: &MetaState, reports: &[&NodeReport], conflict: &WriteConflic
 }
 
 /// A warning for each guest whose disk was changed, until that guest exits.
-pub(crate) fn write_conflicts(view: &MetaState, reports: &[&NodeReport]) -> Vec<Problem> {
+pub(super) fn write_conflicts(seen: &Seen<'_>) -> Vec<Problem> {
+    let (view, reports) = (seen.view, &Vec::from_iter(seen.facts.reports()));
     let conflicts = reports.iter().flat_map(|report| &report.write_conflicts);
     let problem = |WriteConflict { volume, client, writer, .. }: &WriteConflict| {
         let (name, guest) = (view.volume(*volume)?.name.to_string(), &client.description);
@@ -96,7 +98,7 @@ pub(crate) fn write_conflicts(view: &MetaState, reports: &[&NodeReport]) -> Vec<
              done no harm: stop it, and open `{name}#read-only` next time",
             command!("volume release {} --client {}", name, client.id)
         );
-        Some(HealthCode::TWO_WRITERS.problem(&name, message, advice))
+        Some(Problem { alarm: Some(Alarm::WriteConflict), ..HealthCode::TWO_WRITERS.problem(&name, message, advice) })
     };
     conflicts.filter(|conflict| is_running(view, reports, conflict)).filter_map(problem).collect()
 }

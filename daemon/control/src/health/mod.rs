@@ -23,7 +23,6 @@ mod volumes;
 mod waiting;
 mod witness;
 
-pub(crate) use clients::write_conflicts;
 pub(crate) use space::Filling;
 
 use crate::survival::Survival;
@@ -129,7 +128,7 @@ fn symptoms(seen: &Seen<'_>) -> Vec<Problem> {
     placement::moves(seen, &mut found);
     paused(seen, &mut found);
     clients::second_writers(seen, &mut found);
-    found.extend(clients::write_conflicts(view, &Vec::from_iter(seen.facts.reports())));
+    found.extend(clients::write_conflicts(seen));
     found.extend(clients::locked_out(seen.facts));
     volumes::unserved(seen, &mut found);
     space::full_pools(seen, &mut found);

@@ -5,6 +5,7 @@ use super::{Seen, give_up, serves, unprotected};
 use crate::survival::links::just_returned;
 use crate::survival::offline::needs_new_owner;
 use raft_meta::OnFull;
+use xsan_api::health::Alarm;
 use xsan_api::{HealthCode, PoolStatus, Problem, VolumeInfo, command};
 use xsan_cluster::report::WaitCause;
 use xsan_types::VolumeId;
@@ -97,6 +98,7 @@ pub(super) fn check(seen: &Seen<'_>, found: &mut Vec<Problem>) {
                  volume"
             }
         };
-        found.push(HealthCode::VOLUME_WAITS.problem(&volume.name, text, advice));
+        let alarm = (lacks_room && owner.is_some()).then_some(Alarm::VolumeFull);
+        found.push(Problem { alarm, ..HealthCode::VOLUME_WAITS.problem(&volume.name, text, advice) });
     }
 }

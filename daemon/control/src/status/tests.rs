@@ -1,4 +1,5 @@
 use super::*;
+use crate::alarms::Alarms;
 use crate::survival::data_loss;
 use crate::survival::tests::Cluster;
 use raft_meta::options::{ENCRYPT, QUOTA, Target};
@@ -309,10 +310,43 @@ fn positions_on_a_removed_disk_are_missing_in_status_jobs_and_events() {
     assert!(status.volumes[0].lacks.is_empty(), "it has only the names of nodes");
     assert_eq!(status.volumes[0].lacking_places(), ["a removed disk"]);
     assert!(status.jobs.iter().any(|job| job.job == "repair" && job.state == "waits"), "{:?}", status.jobs);
-    let reports = xsan_cluster::report::Reports { nodes: std::collections::BTreeMap::new(), others: Vec::new() };
-    let known = Known::new(&facts.view, facts.reports());
-    let news = crate::events::Watch::default().news(&facts.view, &known, &reports);
-    assert!(news.iter().any(|event| event.0 == "redundancy_lost"), "{news:?}");
+    assert_eq!(alarms(&mut Alarms::default(), &facts), ["redundancy_lost"]);
+}
+
+fn alarms(raised: &mut Alarms, facts: &Facts) -> Vec<String> {
+    raised.update(&status(facts)).into_iter().map(|(kind, ..)| kind).collect()
+}
+
+#[test]
+fn redundancy_is_back_only_when_all_volumes_were_checked() {
+    let (mut cluster, raised) = (Cluster::new(3, "2+1"), &mut Alarms::default());
+    for (down, lacks, expected) in [
+        (vec![], Some(vec![]), None),
+        (vec![3], Some(vec![]), Some("redundancy_lost")),
+        (vec![3], None, None),
+        (vec![], None, None),
+        (vec![], Some(vec![]), Some("redundancy_back")),
+        (vec![], Some(vec![]), None),
+    ] {
+        (cluster.down, cluster.lacks) = (down, lacks);
+        assert_eq!(alarms(raised, &cluster.facts()), expected.as_slice(), "{:?} {:?}", cluster.down, cluster.lacks);
+    }
+}
+
+#[test]
+fn a_full_device_has_space_again_only_when_its_node_reports_that() {
+    let (cluster, raised) = (Cluster::new(3, "2+1"), &mut Alarms::default());
+    let mut facts = cluster.facts();
+    (1..=3).for_each(|node| report(&mut facts, node).devices[0].used = (1 << 30) - (32 << 20));
+    let owner = served(&mut facts, cluster.volume);
+    owner.space = Some(Space { live_bytes: 1900 << 20, stored_bytes: 1900 << 20, ..Space::default() });
+    owner.state = "waiting".into();
+    owner.wait_for(xsan_cluster::report::WaitCause::NoSpace, "any wording");
+    assert_eq!(alarms(raised, &facts), ["device_full", "device_full", "device_full", "volume_full"]);
+    assert!(alarms(raised, &facts).is_empty());
+    facts.nodes[2].report = None;
+    assert!(!alarms(raised, &facts).contains(&"device_has_room".to_owned()));
+    assert_eq!(alarms(raised, &cluster.facts()).iter().filter(|kind| *kind == "device_has_room").count(), 3);
 }
 
 #[test]
@@ -376,8 +410,11 @@ fn a_loss_raises_the_alarm_at_once_and_is_stated_as_a_fact_only_when_confirmed()
     };
     let cases =
         [(true, "data possibly lost", "1 of 1 volumes possibly lost"), (false, "data lost", "1 of 1 volumes lost")];
+    let raised = &mut Alarms::default();
     for (is_unconfirmed, expected, pool) in cases {
-        let status = status(&with_loss(&cluster, is_unconfirmed));
+        let facts = with_loss(&cluster, is_unconfirmed);
+        assert_eq!([alarms(raised, &facts), alarms(raised, &facts)].concat(), ["data_lost"]);
+        let status = status(&facts);
         let volume = &status.volumes[0];
         assert!(codes(&status).contains(&HealthCode::VOLUME_LOST));
         assert_eq!((status.health.as_str(), volume.redundancy.as_str()), ("stalled", "lost"));
