@@ -9,7 +9,7 @@ use lsm_block::VolumeError;
 use lsm_block::volume::salvage::{DoubtfulRanges, Salvage, SalvageProgress};
 use raft_meta::{Command, MetaState, PinId, SafeguardCommand, Volume};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 use xsan_api::op;
 use xsan_api::{ClearQuery, UnreadableQuery};
@@ -18,6 +18,7 @@ pub use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_control::health::suspects::{doubt, salvage_first};
+use xsan_env::Mutex;
 use xsan_serving::data_loss::KnownLoss;
 use xsan_types::{CheckpointRef, VolumeId};
 
@@ -27,29 +28,21 @@ const VERSIONS_MAX: u64 = 4 << 20;
 const RUNNING_MAX: usize = 4;
 
 /// The salvages of this process, by target. One has ended when its sender is dropped.
-#[derive(Clone, Default)]
-struct Running(Arc<Mutex<BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>>>);
+type Running = Arc<Mutex<BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>>>;
 
-impl Running {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>> {
-        let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        running.retain(|_, progress| progress.has_changed().is_ok());
-        running
+fn begin(running: &Running, target: &Volume) -> Result<watch::Sender<SalvageProgress>, ClusterError> {
+    let mut running = running.lock();
+    running.retain(|_, progress| progress.has_changed().is_ok());
+    if running.contains_key(&target.id) {
+        return invalid(format!("another salvage is already writing to volume {}", target.name));
     }
-
-    fn begin(&self, target: &Volume) -> Result<watch::Sender<SalvageProgress>, ClusterError> {
-        let mut running = self.lock();
-        if running.contains_key(&target.id) {
-            return invalid(format!("another salvage is already writing to volume {}", target.name));
-        }
-        if running.len() >= RUNNING_MAX {
-            let text = format!("{RUNNING_MAX} salvages are already running on this host");
-            return unavailable(text, "wait for one to finish, or use another host");
-        }
-        let (sender, receiver) = watch::channel(SalvageProgress::default());
-        running.insert(target.id, receiver);
-        Ok(sender)
+    if running.len() >= RUNNING_MAX {
+        let text = format!("{RUNNING_MAX} salvages are already running on this host");
+        return unavailable(text, "wait for one to finish, or use another host");
     }
+    let (sender, receiver) = watch::channel(SalvageProgress::default());
+    running.insert(target.id, receiver);
+    Ok(sender)
 }
 
 pub(super) fn routes() -> Routes {
@@ -120,7 +113,7 @@ async fn clear_suspect(admin: Admin, Path(name): Path<String>, Query(query): Que
 
 async fn status(admin: Admin, running: Extension<Running>, Path(name): Path<String>) -> Answer<SalvageStatus> {
     let target = find_volume(&admin.cluster.view(), &name)?.id;
-    let progress = running.lock().get(&target).map(|progress| *progress.borrow());
+    let progress = running.lock().get(&target).filter(|it| it.has_changed().is_ok()).map(|it| *it.borrow());
     let SalvageProgress { is_copying, done_bytes, total_bytes } = progress
         .ok_or_else(|| ClusterError::Invalid(format!("no salvage is writing to volume {name} on this host")))?;
     let phase = if is_copying { "copying" } else { "scanning" };
@@ -139,7 +132,7 @@ async fn salvage(
     if source.id == target.id {
         return invalid("a volume cannot be salvaged into itself");
     }
-    let progress = running.begin(target)?;
+    let progress = begin(&running, target)?;
     let salvage = prepare(cluster, &view, source, target).await?;
     crate::lease::leased(cluster, cluster.attach(name.clone())).await?;
     let attached = cluster.volume_manager().and_then(|volumes| volumes.serving(target.id));

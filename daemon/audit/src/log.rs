@@ -6,13 +6,14 @@ use crate::redact::{PIECE_BYTES_MAX, clean};
 use crate::replication::{self, Audit, Replica, Reply};
 use raft_meta::Consensus;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_api::text::counted;
 use xsan_api::{AuditEntry, AuditPage, AuditQuery, AuditResult, Role};
 use xsan_cluster::Member;
 use xsan_cluster::maps::node_name;
+use xsan_env::Mutex;
 
 /// A host records this many refusals of each role and result per interval, and counts the rest.
 const REFUSALS_MAX: u64 = 20;
@@ -68,20 +69,15 @@ impl AuditLog {
         })
     }
 
-    fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn refusals(&self) -> MutexGuard<'_, BTreeMap<RefusalKind, u64>> {
-        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a change may be executed. An admin's always may, because the log must not block the repair of a cluster.
     #[must_use]
     pub fn admits(&self, attempt: &Attempt) -> bool {
         attempt.role != Some(Role::Operator)
             || is_handover(&clean(&attempt.request, REQUEST_BYTES_MAX))
-            || self.entries().admits_operator(&clean(&attempt.actor, ACTOR_BYTES_MAX), self.member.env.wall_millis())
+            || self
+                .entries
+                .lock()
+                .admits_operator(&clean(&attempt.actor, ACTOR_BYTES_MAX), self.member.env.wall_millis())
     }
 
     /// Records a request that is about to be executed. Its result is unknown until [`AuditLog::finish`].
@@ -99,7 +95,7 @@ impl AuditLog {
     /// Records a request that was not executed, or only counts it if there are many. It does not wait for storage.
     pub fn record_refusal(self: &Arc<Self>, attempt: Attempt, result: AuditResult, reason: &str) {
         let kind = (attempt.role, result);
-        let count = *self.refusals().entry(kind).and_modify(|count| *count += 1).or_insert(1);
+        let count = *self.refusals.lock().entry(kind).and_modify(|count| *count += 1).or_insert(1);
         if count == 1 {
             drop(self.member.env.spawn("audit refusals", Arc::clone(self).end_interval(kind, attempt.via)));
         }
@@ -111,7 +107,7 @@ impl AuditLog {
 
     async fn end_interval(self: Arc<Self>, (role, result): RefusalKind, via: &'static str) {
         self.member.env.sleep(REFUSAL_INTERVAL).await;
-        let omitted = self.refusals().remove(&(role, result)).unwrap_or(0).saturating_sub(REFUSALS_MAX);
+        let omitted = self.refusals.lock().remove(&(role, result)).unwrap_or(0).saturating_sub(REFUSALS_MAX);
         if omitted > 0 {
             let request = format!("{} in the last minute", counted(omitted, "more refused request"));
             let entry = self.entry(Attempt { via, actor: "various".to_owned(), role, request, ..Attempt::default() });
@@ -129,14 +125,14 @@ impl AuditLog {
             }
         }
         warnings.extend(self.file.error().map(|error| format!("this node cannot write its copy of the log: {error}")));
-        AuditPage { warnings, ..self.entries().page(query) }
+        AuditPage { warnings, ..self.entries.lock().page(query) }
     }
 
     fn entry(&self, attempt: Attempt) -> AuditEntry {
         let Member { env, .. } = &self.member;
         let at_millis = env.wall_millis();
         AuditEntry {
-            id: self.entries().next_id(at_millis, env.random()),
+            id: self.entries.lock().next_id(at_millis, env.random()),
             at_millis,
             node: self.member.own().map(|node| node_name(&self.member.view(), node)).unwrap_or_default(),
             via: attempt.via.to_owned(),
@@ -169,9 +165,9 @@ impl AuditLog {
                 self.merge(entries);
                 self.flush().await.then_some(Reply::Done)
             }
-            Audit::Compare(digest) if digest == self.entries().digest() => Some(Reply::Done),
-            Audit::Compare(_) => Some(Reply::Versions(self.entries().versions())),
-            Audit::Fetch(ids) => Some(Reply::Entries(replication::batch(&self.entries(), &ids))),
+            Audit::Compare(digest) if digest == self.entries.lock().digest() => Some(Reply::Done),
+            Audit::Compare(_) => Some(Reply::Versions(self.entries.lock().versions())),
+            Audit::Fetch(ids) => Some(Reply::Entries(replication::batch(&self.entries.lock(), &ids))),
         }
     }
 
@@ -211,7 +207,7 @@ impl AuditLog {
 
     /// Writes new entries to the file until it is aborted.
     pub(crate) async fn save(self: Arc<Self>) {
-        self.file.follow(&self.member.env, self.revisions.subscribe(), |saved| self.entries().since(saved)).await;
+        self.file.follow(&self.member.env, self.revisions.subscribe(), |saved| self.entries.lock().since(saved)).await;
     }
 }
 
@@ -221,11 +217,11 @@ impl Replica for AuditLog {
     }
 
     fn read<T>(&self, read: impl FnOnce(&Entries) -> T) -> T {
-        read(&self.entries())
+        read(&self.entries.lock())
     }
 
     fn merge(&self, new: Vec<AuditEntry>) {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         new.into_iter().for_each(|entry| entries.merge(entry));
         self.revisions.send_if_modified(|known| std::mem::replace(known, entries.revision()) != entries.revision());
     }

@@ -3,12 +3,13 @@
 
 use raft_meta::MetaState;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use xsan_cluster::Member;
 use xsan_cluster::events::News;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{IoCounts, NodeFacts, NodeReport};
+use xsan_env::Mutex;
 use xsan_node::Node;
 use xsan_serving::VolumeManager;
 use xsan_storage::follow::Follower;
@@ -65,16 +66,12 @@ impl EmbeddedNode {
         self.dir.join("device.img")
     }
 
-    fn state(&self) -> MutexGuard<'_, Option<Running>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn running(&self) -> Option<Running> {
-        self.state().clone()
+        self.running.lock().clone()
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.state().is_some()
+        self.running.lock().is_some()
     }
 
     /// Makes `node` reachable, and has it follow the metadata. `publish` receives the findings of its scrub.
@@ -91,12 +88,12 @@ impl EmbeddedNode {
         self.handle.start(Arc::<Node>::clone(&node));
         let scrubber = Arc::new(Scrubber::new(env, &node, volumes, Some(&self.dir), publish));
         follower.with(env.spawn("scrub", scrub::run(Arc::clone(&scrubber))));
-        *self.state() = Some(Running { node, follower, scrubber });
+        *self.running.lock() = Some(Running { node, follower, scrubber });
     }
 
     /// Takes the running node out of the reports. It answers calls until its handle is stopped.
     pub(crate) fn take(&self) -> Option<Running> {
-        self.state().take()
+        self.running.lock().take()
     }
 
     pub(crate) fn note_change(&self, now_millis: u64) {

@@ -24,7 +24,7 @@ use lsm_block::Tuning;
 use raft_meta::detector::Options;
 use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use xsan_admin::Cluster;
@@ -40,6 +40,7 @@ use xsan_cluster::report::{Facts, NodeReport, Reports, StartReport};
 use xsan_cluster::rpc::Operation;
 use xsan_cluster::shutdown::Gate;
 use xsan_cluster::{ClusterError, Done, Member};
+use xsan_env::Mutex;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Env, Listener, Registry};
 use xsan_node::Node;
@@ -304,7 +305,7 @@ impl Host {
     }
 
     fn add_tasks(&self, tasks: impl IntoIterator<Item = TaskHandle>) {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(tasks);
+        self.tasks.lock().extend(tasks);
     }
 
     /// Starts the tasks that serve volumes, keep the logs and lead the cluster.
@@ -318,7 +319,7 @@ impl Host {
             env.spawn("notifications", Arc::clone(&self.notifier).run()),
             env.spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
         ]);
-        self.log_tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(self.logs.start());
+        self.log_tasks.lock().extend(self.logs.start());
         self.add_tasks(self.serving.start());
         self.add_tasks(leader::start(self));
         self.add_tasks([self.request_budgets()]);

@@ -22,12 +22,13 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use xsan_api::{ApiError, Caller, Origin};
+use xsan_env::Mutex;
 use xsan_env::descriptors::Refusals;
 use xsan_env::{Env, Listener, Moment, Stream, descriptors};
 use xsan_types::{ErrorKind, format_bytes};
@@ -212,7 +213,7 @@ fn close_if_idle(state: &watch::Sender<State>, since: Moment) -> bool {
 
 impl Shared {
     fn is_within_rate(&self, source: Option<Source>, has_token: bool) -> bool {
-        self.rates.lock().unwrap_or_else(PoisonError::into_inner).admit(source, has_token, self.env.now())
+        self.rates.lock().admit(source, has_token, self.env.now())
     }
 
     /// A source at its limit replaces its own connections, so that it cannot displace those of others.

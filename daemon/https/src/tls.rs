@@ -12,10 +12,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::NoServerSessionStorage;
 use std::error::Error;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_cluster::report::{CertificateReport, CertificateState};
+use xsan_env::Mutex;
 use xsan_env::{Env, Moment, input};
 
 /// A new connection looks for a changed certificate if the last look is this old.
@@ -81,15 +82,11 @@ impl Certificate {
         matches!(self.source, Source::Files { .. })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Loaded> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The configuration for a new connection. A failed reload keeps the previous one.
     pub(crate) async fn config(&self) -> Option<Arc<ServerConfig>> {
         let now = self.env.now();
         let is_due = {
-            let checked = &mut self.lock().checked;
+            let checked = &mut self.loaded.lock().checked;
             checked.take_if(|checked| now.since(*checked) >= RELOAD_AFTER);
             let is_due = checked.is_none();
             checked.get_or_insert(now);
@@ -97,12 +94,12 @@ impl Certificate {
         };
         if is_due {
             let error = self.reload().await.err().map(|error| error.to_string());
-            let previous = std::mem::replace(&mut self.lock().error, error.clone());
+            let previous = std::mem::replace(&mut self.loaded.lock().error, error.clone());
             if let Some(error) = error.filter(|error| Some(error) != previous.as_ref()) {
                 tracing::warn!(error, "cannot load the HTTPS certificate; the previous one, if any, stays in use");
             }
         }
-        self.lock().current.as_ref().map(|(_, config)| Arc::clone(config))
+        self.loaded.lock().current.as_ref().map(|(_, config)| Arc::clone(config))
     }
 
     async fn reload(&self) -> Result<(), ClusterError> {
@@ -115,7 +112,7 @@ impl Certificate {
                 Pem { certificate: authority.certificate.clone(), key: authority.key.clone() }
             }
         };
-        if self.lock().current.as_ref().is_some_and(|(current, _)| *current == pem) {
+        if self.loaded.lock().current.as_ref().is_some_and(|(current, _)| *current == pem) {
             return Ok(());
         }
         let config = match &self.source {
@@ -124,7 +121,7 @@ impl Certificate {
                 .and_then(|issued| server_config(&issued))
                 .map_err(|error| format!("cannot issue a certificate: {error}")),
         };
-        self.lock().current = Some((pem, Arc::new(config.map_err(ClusterError::Invalid)?)));
+        self.loaded.lock().current = Some((pem, Arc::new(config.map_err(ClusterError::Invalid)?)));
         tracing::info!("loaded the HTTPS certificate");
         Ok(())
     }

@@ -5,12 +5,13 @@ use crate::records::{KeysInUse, NAME, WrappedKey, needed_by};
 use crate::source::{READ_WITHIN, Reader, Source};
 use raft_meta::{MetaState, MissingKey, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify, oneshot};
 use xsan_api::Problem;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
+use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{DeviceId, ErrorKind, NodeId, VolumeId};
 
@@ -39,7 +40,7 @@ pub struct Keyring {
     last: Arc<AsyncMutex<Option<(Moment, Loaded)>>>,
     /// Notified when a key is read that was not held before.
     arrived: Notify,
-    sources: Mutex<Sources>,
+    pub(crate) sources: Mutex<Sources>,
 }
 
 /// The last check of the sources of all hosts, for health.
@@ -61,14 +62,6 @@ impl Keyring {
     /// Connects it to its process. Only the first call has an effect.
     pub fn set_host(&self, host: Arc<dyn KeyHost>) {
         let _ = self.host.set(host);
-    }
-
-    fn keys(&self) -> MutexGuard<'_, BTreeMap<KeyId, Arc<ClusterKey>>> {
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn sources(&self) -> MutexGuard<'_, Sources> {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads the source, unless a read has ended within `age` before this call, or during it.
@@ -93,7 +86,7 @@ impl Keyring {
     fn hold(&self, keys: Vec<ClusterKey>) -> Vec<KeyId> {
         let ids: Vec<KeyId> = keys.iter().map(ClusterKey::id).collect();
         let in_use = KeysInUse::of(&self.member.view()).ok().flatten();
-        let mut held = self.keys();
+        let mut held = self.keys.lock();
         let has_new = ids.iter().any(|id| !held.contains_key(id));
         held.retain(|id, _| in_use.as_ref().is_some_and(|keys| keys.current == *id || keys.retiring.contains(id)));
         held.extend(ids.iter().copied().zip(keys.into_iter().map(Arc::new)));
@@ -105,7 +98,7 @@ impl Keyring {
 
     /// Reads the source if one of `needed` is not held. The error says why it still is not.
     async fn require(self: &Arc<Self>, needed: &BTreeSet<KeyId>) -> Result<(), String> {
-        let missing = || needed.iter().copied().find(|id| !self.keys().contains_key(id));
+        let missing = || needed.iter().copied().find(|id| !self.keys.lock().contains_key(id));
         if missing().is_none() {
             return Ok(());
         }
@@ -114,7 +107,7 @@ impl Keyring {
     }
 
     pub(crate) fn held(&self, id: KeyId) -> Result<Arc<ClusterKey>, ClusterError> {
-        let key = self.keys().get(&id).cloned();
+        let key = self.keys.lock().get(&id).cloned();
         key.ok_or_else(|| unavailable(format!("this host does not have cluster key {id}")))
     }
 
@@ -145,7 +138,8 @@ impl Keyring {
 
     /// Whether [`Keyring::check`] would succeed without reading the source.
     pub fn can_open(&self, volume: VolumeId) -> bool {
-        needed_by(&self.member.view(), volume).is_ok_and(|needed| needed.iter().all(|id| self.keys().contains_key(id)))
+        needed_by(&self.member.view(), volume)
+            .is_ok_and(|needed| needed.iter().all(|id| self.keys.lock().contains_key(id)))
     }
 
     /// Creates the key of a volume unless it has one, and waits until the data disks hold it

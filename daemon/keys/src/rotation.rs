@@ -158,12 +158,12 @@ impl Keyring {
                 let lacking = hosts
                     .iter()
                     .filter_map(|host| Some((host.id, source_problem(host, &needed).or_else(|| host.exposure())?)));
-                this.sources().lacking = lacking.collect();
+                this.sources.lock().lacking = lacking.collect();
                 let _ = sender.send(());
             }));
             let _ = env.timeout(HEALTH_WITHIN, receiver).await;
         }
-        let mut sources = self.sources();
+        let mut sources = self.sources.lock();
         // A host that does not even hold the key reports that itself, and also when it has the key again.
         sources.lacking.retain(|(node, _)| view.missing_key(*node).is_none());
         sources.lacking.iter().map(|(_, problem)| problem.clone()).collect()
@@ -171,7 +171,7 @@ impl Keyring {
 
     /// Whether a survey for health is due. If so, the caller must run it.
     fn begin_health_survey(&self) -> bool {
-        let (now, mut sources) = (self.member.env.now(), self.sources());
+        let (now, mut sources) = (self.member.env.now(), self.sources.lock());
         let is_due = sources.began.is_none_or(|began| now.since(began) >= HEALTH_INTERVAL);
         if is_due {
             sources.began = Some(now);
@@ -186,7 +186,7 @@ impl Keyring {
     pub async fn status(self: &Arc<Self>) -> Result<KeyStatus, ClusterError> {
         let hosts = self.survey(false).await;
         // Health must not contradict this result for the rest of its interval.
-        self.sources().began = None;
+        self.sources.lock().began = None;
         let view = self.member.view();
         let in_use = KeysInUse::of(&view)?;
         let needed = in_use.as_ref().map(|keys| keys.needed(&view)).unwrap_or_default();

@@ -6,8 +6,9 @@ use std::io::Read;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+use xsan_env::Mutex;
 use xsan_env::{Env, input};
 use zeroize::Zeroizing;
 
@@ -62,14 +63,14 @@ fn run(words: &[String], running: &Running) -> Result<Zeroizing<Vec<u8>>, String
     // Its error messages could contain the key, for example from a shell's trace.
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
     let mut child = command.spawn().map_err(|error| format!("cannot start it: {error}"))?;
-    *running.lock().unwrap_or_else(PoisonError::into_inner) = Some(Pid::from_child(&child));
+    *running.lock() = Some(Pid::from_child(&child));
     let mut text = Zeroizing::new(Vec::with_capacity(TEXT_BYTES_MAX + 1));
     let read = child.stdout.take().map(|output| output.take(TEXT_BYTES_MAX as u64 + 1).read_to_end(&mut text));
     if text.len() > TEXT_BYTES_MAX {
         kill(running);
     }
     let status = child.wait();
-    *running.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *running.lock() = None;
     match read.transpose().and(status).map_err(|error| error.to_string())? {
         _ if text.len() > TEXT_BYTES_MAX => Err(format!("it printed more than {} KiB", TEXT_BYTES_MAX >> 10)),
         status if status.success() => Ok(text),
@@ -78,7 +79,7 @@ fn run(words: &[String], running: &Running) -> Result<Zeroizing<Vec<u8>>, String
 }
 
 fn kill(running: &Running) {
-    if let Some(group) = *running.lock().unwrap_or_else(PoisonError::into_inner) {
+    if let Some(group) = *running.lock() {
         // It may have just ended.
         let _ = kill_process_group(group, Signal::KILL);
     }
@@ -95,7 +96,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn exposed(&self) -> Option<PathBuf> {
-        self.exposed.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.exposed.lock().clone()
     }
 
     /// `find` may block too. It returns `None` if the host has no source.
@@ -114,7 +115,7 @@ impl Reader {
             let _thread = thread;
             let source = find();
             let file = if let Some(Source::File(path)) = &source { crate::os::if_readable_by_all(path) } else { None };
-            *exposed.lock().unwrap_or_else(PoisonError::into_inner) = file;
+            *exposed.lock() = file;
             source.ok_or("neither key_file nor key_command is set")?.read(&of_thread)
         });
         env.timeout(limit, reading).await.unwrap_or_else(|| {

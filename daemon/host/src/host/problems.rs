@@ -7,7 +7,6 @@ use std::time::Duration;
 use xsan_admin::Cluster;
 use xsan_cluster::rpc::{Handlers, Operation};
 use xsan_control::problem_events::CurrentProblems;
-use xsan_env::lock;
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// A status fetches the report of every volume, so a large cluster is checked less often.
@@ -50,7 +49,7 @@ impl Host {
             env.sleep(delay.map_or(interval, |delay| interval.min(delay).min(NOTIFYING_CHECK_EVERY))).await;
             let (leads, notifies) = (self.member.leads(), delay.is_some());
             let patience = 2 * QUIET_CHECK_EVERY + MISSED_CHECKS_MAX * interval;
-            let is_informed = env.now().since(*lock(&self.problems_recorded_at)) < patience;
+            let is_informed = env.now().since(*self.problems_recorded_at.lock()) < patience;
             if !leads && is_informed && status.borrow().leader.is_some() && (!notifies || self.catch_up().await) {
                 continue;
             }
@@ -72,7 +71,7 @@ impl Host {
     }
 
     fn record_problems(&self, problems: &CurrentProblems) {
-        *lock(&self.problems_recorded_at) = self.env().now();
+        *self.problems_recorded_at.lock() = self.env().now();
         self.events.record(self.env().wall_millis(), self.events.inspect(|log| problems.missing_from(log)));
     }
 }

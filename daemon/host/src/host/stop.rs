@@ -1,10 +1,11 @@
 //! Stops a daemon, alone or in a shutdown of the cluster (docs/design/hosts.md#shutting-down-a-cluster).
 
 use super::Host;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::report::NodeReport;
 use xsan_cluster::shutdown::{Gate, Step};
+use xsan_env::Mutex;
 use xsan_env::runtime::TaskHandle;
 use xsan_serving::departure;
 
@@ -105,5 +106,5 @@ impl Host {
 }
 
 fn abort_all(tasks: &Mutex<Vec<TaskHandle>>) {
-    tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..).for_each(|task| task.abort());
+    tasks.lock().drain(..).for_each(|task| task.abort());
 }

@@ -2,13 +2,12 @@
 
 use super::Leader;
 use raft_meta::{Command, Consensus, MetaState};
-use std::sync::PoisonError;
 use xsan_cluster::report::Reports;
 
 /// Marks devices out that have been offline too long, and marks returned devices in.
 pub async fn update(process: &dyn Leader, view: &MetaState, reports: &Reports) {
     let now = process.env().now();
-    let commands = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).decide(now, view, reports);
+    let commands = process.memory().absences.lock().decide(now, view, reports);
     for command in commands {
         if let Command::SetDeviceState { device, .. } = &command
             && !process.group().view().set_aside.contains(device)

@@ -9,7 +9,7 @@ pub mod trash;
 
 use raft_meta::{Command, MetaState, NodeState, Outcome, RaftGroup};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use xsan_cluster::Done;
 use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::events::News;
@@ -17,6 +17,7 @@ use xsan_cluster::maps::answers;
 use xsan_cluster::report::{Detail, NodeReport, ReportCache, Reports, Versions};
 use xsan_control::absence::Absences;
 use xsan_control::rebalance::Rebuilds;
+use xsan_env::Mutex;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{Env, Moment};
 use xsan_serving::volumes::VolumeManager;
@@ -34,7 +35,7 @@ pub struct LeaderState {
 impl LeaderState {
     /// For how many seconds devices have been offline; empty unless this process leads.
     pub fn away(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
-        self.absences.lock().unwrap_or_else(PoisonError::into_inner).reported(now)
+        self.absences.lock().reported(now)
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{Leader, cached_reports};
 use raft_meta::{Command, Consensus, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch::error::RecvError;
 use xsan_cluster::ClusterError;
@@ -101,8 +101,8 @@ pub fn rebuilt_since(process: &dyn Leader, view: &MetaState, reports: &Reports) 
 
 /// The running rebuilds, after these reports.
 fn rebuilds(process: &dyn Leader, view: &MetaState, reports: &Reports) -> Rebuilds {
-    let absences = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut rebuilds = process.memory().rebuilds.lock().unwrap_or_else(PoisonError::into_inner);
+    let absences = process.memory().absences.lock();
+    let mut rebuilds = process.memory().rebuilds.lock();
     rebuilds.observe(process.env().now(), view, reports, &absences);
     rebuilds.clone()
 }

@@ -5,7 +5,7 @@ use super::{Leader, absence, cached_reports, rebalance, report_versions};
 use lsm_block::SegmentStore;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, ReplicaId};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::changes::Cursor;
 use xsan_cluster::error::ClusterError;
@@ -16,7 +16,7 @@ use xsan_control::repair::{
     BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairProgress, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates_in,
     check_spacing, is_unused, silent, wants_owner,
 };
-use xsan_env::Moment;
+use xsan_env::Mutex;
 use xsan_serving::volumes::{Attached, VolumeManager};
 use xsan_types::{ErrorKind, VolumeId};
 
@@ -43,11 +43,11 @@ pub async fn run(process: Arc<dyn Leader>) {
         cursor.advance(&process.group().view());
         let Checked { repeats, has_new_limits, versions } = check(&*process, &queue, &mut watch, &mut silence).await;
         let now = process.env().now();
-        while let Some(entry) = next(&queue, now) {
+        for entry in std::iter::from_fn(|| queue.lock().next(now)) {
             let work = work(Arc::clone(&process), Arc::clone(&queue), entry, leader);
             drop(process.env().spawn("idle repair", work));
         }
-        let due = lock(&queue).next_look(now);
+        let due = queue.lock().next_look(now);
         // The check may have used outdated copies of the reports, and no change of the metadata need follow.
         let pause = due.unwrap_or(if repeats || versions.is_some() { BUSY_INTERVAL } else { QUIET_INTERVAL });
         // Guests may be waiting for their next allowance.
@@ -99,14 +99,6 @@ struct Checked {
     versions: Option<Versions>,
 }
 
-fn lock(queue: &Mutex<RepairQueue>) -> MutexGuard<'_, RepairQueue> {
-    queue.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn next(queue: &Mutex<RepairQueue>, now: Moment) -> Option<(VolumeId, Ownership)> {
-    lock(queue).next(now)
-}
-
 /// Collects reports and updates the queue.
 async fn check(
     process: &dyn Leader,
@@ -129,7 +121,7 @@ async fn check(
     let silent = silent(&view, &reports);
     silence.learn(now, &silent);
     silence.is_awaited =
-        view.pools.keys().any(|pool| process.memory().space.spaces().round_began(*pool, now).is_some());
+        view.pools.keys().any(|pool| process.memory().space.spaces.lock().round_began(*pool, now).is_some());
     if silence.gives_up_a_server(now, &view) {
         // The version of a cached report does not cover its links.
         silence.hear(now, &process.reports(Arc::clone(&view)).await);
@@ -153,7 +145,7 @@ async fn check(
         known.since(pool.id, pool.map_epoch);
     }
     known.recheck_before(process.volumes().findings().due_before_millis());
-    let mut spaces = process.memory().space.spaces();
+    let mut spaces = process.memory().space.spaces.lock();
     spaces.note_pressure(&view, &known);
     let candidates = match process.volumes().refuse_on_witness() {
         Ok(()) => candidates_in(&spaces, &view, &known, &reports, silence, now, process.env().wall_millis()),
@@ -162,9 +154,9 @@ async fn check(
     };
     spaces.note_queued(&view, candidates.iter().filter(|(_, need)| need.is_awaited).map(|(id, _)| *id).collect(), now);
     drop(spaces);
-    lock(queue).set_devices(view.devices.len());
-    lock(queue).learn(now, view.epoch, &candidates);
-    let any_offline = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();
+    queue.lock().set_devices(view.devices.len());
+    queue.lock().learn(now, view.epoch, &candidates);
+    let any_offline = process.memory().absences.lock().any();
     let is_taking_over = reports.all().any(|report| !report.taking.is_empty());
     let has_work = has_new_limits || !steps.is_empty() || !view.set_aside.is_empty();
     let is_unsettled = any_offline || is_taking_over || !silent.is_empty() || has_work;
@@ -183,10 +175,10 @@ async fn work(
 ) {
     let (mut id, mut seen) = entry;
     loop {
-        process.memory().space.spaces().note_opened(id, process.env().now());
-        let only_reclaims = lock(&queue).only_reclaims(id);
+        process.memory().space.spaces.lock().note_opened(id, process.env().now());
+        let only_reclaims = queue.lock().only_reclaims(id);
         let outcome = repair_volume(&*process, id, seen, only_reclaims).await;
-        process.memory().space.spaces().note_tried(id, outcome.is_err(), process.env().now());
+        process.memory().space.spaces.lock().note_tried(id, outcome.is_err(), process.env().now());
         let made_progress = match outcome {
             Ok(made_progress) => made_progress,
             Err(ClusterError::Closing) => false,
@@ -198,10 +190,10 @@ async fn work(
             }
         };
         let now = process.env().now();
-        lock(&queue).ended(now, id, made_progress);
+        queue.lock().ended(now, id, made_progress);
 
         let is_led_by_same = process.group().status().borrow().leader == Some(leader);
-        let Some(another) = is_led_by_same.then(|| next(&queue, now)).flatten() else { return };
+        let Some(another) = is_led_by_same.then(|| queue.lock().next(now)).flatten() else { return };
         (id, seen) = another;
     }
 }
@@ -233,7 +225,7 @@ async fn repair_volume(
         let is_held = |volume| space(&status).is_held_elsewhere(volume);
         let moves = view.leaving.contains_key(&id) && !view.volume(id).is_some_and(is_held);
         let shortage =
-            view.volume(id).and_then(|volume| process.memory().space.spaces().shortage(&view, volume, env.now()));
+            view.volume(id).and_then(|volume| process.memory().space.spaces.lock().shortage(&view, volume, env.now()));
         let reclaims = space(&status)
             .account
             .zip(shortage)
@@ -277,7 +269,7 @@ async fn repair_volume(
                 tracing::info!(volume = attached.name(), %error, "cannot write a checkpoint after repairing an idle volume");
             }
             if attached.volume.status().counters.useful_passes > 0 {
-                process.memory().space.spaces().note_reclaimed(&view, id);
+                process.memory().space.spaces.lock().note_reclaimed(&view, id);
             }
             let took = env.now().since(began);
             if volumes.end_repair(id).await? {

@@ -1,7 +1,6 @@
 //! Answers the hosts' requests for budgets, as [`xsan_control::space`] decides.
 
 use super::Leader;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use xsan_cluster::budget::{SpaceBudget, Verdict};
@@ -10,6 +9,7 @@ use xsan_cluster::redundancy::Known;
 use xsan_cluster::rpc::Operation;
 use xsan_control::repair::check_spacing;
 use xsan_control::space::{Decision, Spaces};
+use xsan_env::Mutex;
 use xsan_types::PoolId;
 
 /// The shortest and the longest interval between two counts that are requested back to back.
@@ -19,19 +19,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(crate) struct State {
-    spaces: Mutex<Spaces>,
+    pub(super) spaces: Mutex<Spaces>,
     /// Held during a count, which all waiting requests share.
     counting: tokio::sync::Mutex<()>,
     /// Notified when a round begins.
     pub(super) awaited: Notify,
     /// Sent each time a write finds that only the trash of a pool can help it.
     pub(super) needs_trash: watch::Sender<Option<PoolId>>,
-}
-
-impl State {
-    pub(super) fn spaces(&self) -> MutexGuard<'_, Spaces> {
-        self.spaces.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Asks the leader. If that is this process or does not answer, it counts by itself.
@@ -51,16 +45,16 @@ pub(crate) async fn answer(process: &dyn Leader, member: &Member, request: Space
     let (env, state) = (process.env(), &process.memory().space);
     let arrived = env.now();
     let _counting = state.counting.lock().await;
-    if !state.spaces().is_current(&member.view(), &request, arrived) {
-        let due = state.spaces().counted_at().after(check_spacing(&member.view()).clamp(SPACING.0, SPACING.1));
+    if !state.spaces.lock().is_current(&member.view(), &request, arrived) {
+        let due = state.spaces.lock().counted_at().after(check_spacing(&member.view()).clamp(SPACING.0, SPACING.1));
         env.sleep(due.since(env.now())).await;
         let (began, view) = (env.now(), member.view());
         let reports = process.reports(view.clone()).await;
-        state.spaces().count(&view, &Known::new(&view, reports.all()), began);
+        state.spaces.lock().count(&view, &Known::new(&view, reports.all()), began);
     }
-    let round = || state.spaces().round_began(request.pool, env.now());
+    let round = || state.spaces.lock().round_began(request.pool, env.now());
     let last_round = round();
-    let Decision { verdict, reclaim, needs_trash } = state.spaces().decide(&request, member.leads(), env.now())?;
+    let Decision { verdict, reclaim, needs_trash } = state.spaces.lock().decide(&request, member.leads(), env.now())?;
     if round() > last_round {
         state.awaited.notify_one();
         tracing::info!(pool = %request.pool, waited = ?request.blocked_for, "a write waits for space; all volumes reclaim");

@@ -127,7 +127,7 @@ async fn check(
         process.publish(vec![("trash_emptied".to_owned(), volume.name.to_string(), message)]);
     }
     process.volumes().delete(volume.id).await?;
-    process.memory().space.spaces().note_purged(volume.pool);
+    process.memory().space.spaces.lock().note_purged(volume.pool);
     // The next check shows whether that freed enough space.
     Ok(SHORT_INTERVAL)
 }

@@ -77,7 +77,7 @@ impl Membership {
     /// Handles [`NewAddress`]. Refuses a copy of a node's directory while the node itself still responds.
     pub(super) async fn record_address(&self, node: NodeId, address: String) -> Result<(), String> {
         let recorded = self.member.view().hosts.nodes.get(&node).map(|record| record.address.clone());
-        let known = self.new_addresses.lock().get(&node).cloned().or(recorded);
+        let known = self.new_addresses.addresses.lock().get(&node).cloned().or(recorded);
         if let Some(known) = known.filter(|known| *known != address) {
             self.links.learn_address(node, &known);
             if self.links.is_there(&self.member.env, node, CLONE_ANSWERS_WITHIN).await {
@@ -89,7 +89,7 @@ impl Membership {
             }
         }
         // Before the proposal, which may need that node's vote.
-        self.new_addresses.lock().entry(node).and_modify(|known| known.clone_from(&address));
+        self.new_addresses.addresses.lock().entry(node).and_modify(|known| known.clone_from(&address));
         self.links.learn_address(node, &address);
         tracing::info!(%node, address, "a node changed its address");
         self.member

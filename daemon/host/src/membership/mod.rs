@@ -19,7 +19,7 @@ use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, MetaState, NodeState, ReplicaId};
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::MetadataRole;
 use xsan_cluster::connectivity::LinkProber;
@@ -29,6 +29,7 @@ use xsan_cluster::rpc::{self, Handlers, Operation};
 use xsan_cluster::ticks::until_next;
 use xsan_cluster::{Member, request};
 use xsan_control::leadership::Leadership;
+use xsan_env::Mutex;
 use xsan_serving::Serving;
 use xsan_types::NodeId;
 
@@ -97,7 +98,7 @@ impl Membership {
 
     /// Gives the links the addresses and replicas of the other nodes.
     pub fn learn(&self, view: &MetaState) {
-        let new = self.new_addresses.lock().clone();
+        let new = self.new_addresses.addresses.lock().clone();
         let recorded = view.hosts.nodes.iter().map(|(node, record)| (node, &record.address));
         for (&node, address) in recorded.filter(|(node, _)| !new.contains_key(*node)).chain(&new) {
             if !self.member.is(node) {

@@ -8,9 +8,10 @@ use raft_meta::{Command, MetaState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
+use xsan_env::Mutex;
 use xsan_env::input;
 use xsan_types::NodeId;
 
@@ -49,7 +50,7 @@ pub(crate) fn write(dir: &Path, addresses: Addresses) -> Result<(), ClusterError
 #[derive(Default)]
 pub(crate) struct NewAddresses {
     file: Option<PathBuf>,
-    addresses: Mutex<Addresses>,
+    pub addresses: Mutex<Addresses>,
 }
 
 impl NewAddresses {
@@ -64,12 +65,9 @@ impl NewAddresses {
         Self { file: Some(file), addresses: Mutex::new(addresses.unwrap_or_default()) }
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, Addresses> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn are_registered(&self, view: &MetaState) -> bool {
-        self.lock().iter().all(|(node, new)| view.hosts.nodes.get(node).is_none_or(|record| record.address == *new))
+        let addresses = self.addresses.lock();
+        addresses.iter().all(|(node, new)| view.hosts.nodes.get(node).is_none_or(|record| record.address == *new))
     }
 }
 
@@ -93,7 +91,7 @@ impl Membership {
             }
             member.env.sleep(RETRY_AFTER).await;
         }
-        self.new_addresses.lock().clear();
+        self.new_addresses.addresses.lock().clear();
         self.learn(&member.view());
         if let Err(error) = member.env.blocking(move || std::fs::remove_file(file)).await {
             tracing::warn!(%error, "cannot remove {FILE}");

@@ -1,8 +1,8 @@
 //! Divides the requests in progress among tenants (docs/design/security.md#shares).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
-use xsan_env::lock;
+use std::sync::{Arc, Weak};
+use xsan_env::Mutex;
 use xsan_types::share;
 
 pub(super) struct Shares {
@@ -18,7 +18,7 @@ impl Shares {
 
     /// Counts a request until the result is dropped; `None` if the tenant has its share.
     pub(super) fn take(&self, tenant: String) -> Option<Arc<()>> {
-        let mut by_name = lock(&self.by_name);
+        let mut by_name = self.by_name.lock();
         by_name.retain(|_, held| held.strong_count() > 0);
         let all = by_name.values().map(Weak::strong_count).sum();
         let own = by_name.entry(tenant).or_default();

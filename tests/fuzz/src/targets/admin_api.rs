@@ -7,7 +7,7 @@ use raft_meta::{Command, MetaState, Outcome as Done, PinId, ServiceAddress, form
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use xsan_admin::Cluster;
 use xsan_admin::server::{Admin, Connections};
@@ -16,6 +16,7 @@ use xsan_cluster::Done as Doing;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::events::Events;
 use xsan_cluster::report::{Facts, NodeFacts, Reports};
+use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, OsRuntime, Registry, Stream};
 use xsan_serving::data_loss::KnownLoss;
@@ -113,7 +114,7 @@ struct Paper {
 
 impl Paper {
     fn apply(&self, command: &Command) -> Result<Done, ClusterError> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let outcome = state.clone().apply(command);
         obey(&mut state, command);
         Ok(outcome?)
@@ -136,7 +137,7 @@ impl Cluster for Paper {
         &self.registry
     }
     fn view(&self) -> Arc<MetaState> {
-        Arc::new(self.state.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Arc::new(self.state.lock().clone())
     }
     fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
         tokio::sync::watch::channel(0).1

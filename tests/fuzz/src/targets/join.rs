@@ -5,7 +5,8 @@
 use crate::streams::{block_on, speak};
 use crate::{Dice, Outcome, Target, shape_of};
 use raft_meta::{Candidacy, Command, MetaState, TokenRecord};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
+use xsan_env::Mutex;
 use xsan_env::Stream;
 use xsan_env::runtime::BoxFuture;
 use xsan_host::join::read_request;
@@ -47,7 +48,7 @@ impl JoinService for Desk {
         let admitted = read_request(&request, 1000).map(|(candidacy, ..)| admit(candidacy));
         let shape = shape_of(&admitted);
         let accepted = matches!(admitted, Ok(Ok(())));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Outcome { accepted, shape });
+        *self.0.lock() = Some(Outcome { accepted, shape });
         Box::pin(std::future::ready(b"{}".to_vec()))
     }
 }
@@ -71,6 +72,6 @@ fn run(bytes: &[u8]) -> Outcome {
         let serve = async { serve(theirs, &desk, "h1:9".into()).await };
         tokio::join!(serve, speak(&ours, bytes, Dice::new(1))).0
     });
-    let seen = desk.0.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let seen = desk.0.into_inner();
     seen.unwrap_or(Outcome { accepted: false, shape: shape_of(&served.map_err(|error| error.kind())) })
 }
