@@ -18,7 +18,7 @@ use xsan_api::{
     Caller, ClientInfo, ClusterAccess, CreateClient, DefaultAccess, DefaultGrants, Done, Grant, Grantee,
     IssuedCertificate, RotateClient, SetDefaultAccess, VolumeAccess,
 };
-use xsan_cluster::{ClusterError, Member};
+use xsan_cluster::ClusterError;
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
@@ -41,10 +41,6 @@ pub(super) fn routes() -> Routes {
         .serve(op::remove_default_grant(), remove_default)
 }
 
-fn member(cluster: &dyn Cluster) -> Result<&Member, ClusterError> {
-    cluster.serving().map_or_else(|| invalid("this process does not serve volumes"), |serving| Ok(serving.member()))
-}
-
 /// Returns the outcome of a change that takes access away, once the hosts have closed the connections that it concerns.
 async fn revoked<T>(admin: &Admin, outcome: Result<T, ClusterError>) -> Result<T, ClusterError> {
     if let (Ok(_), Some(serving)) = (&outcome, admin.cluster.serving()) {
@@ -65,7 +61,7 @@ async fn show_client(admin: Admin, Path(name): Path<String>) -> Answer<ClientInf
 async fn create_client(admin: Admin, caller: Caller, Json(request): Json<CreateClient>) -> Answer<IssuedCertificate> {
     let cluster = &*admin.cluster;
     tenants::check_name(&cluster.view(), &caller, &request.name, None)?;
-    xsan_access::ensure_authority(member(cluster)?).await?;
+    xsan_access::ensure_authority(cluster.daemon()?.serving.member()).await?;
     let (id, now) = (cluster.env().random(), cluster.time().millis);
     let created = transact(cluster, |view, changes| {
         tenants::of(view, &caller)?.iter().try_for_each(|tenant| tenant.admit_client(view, changes))?;
@@ -198,7 +194,12 @@ pub(crate) async fn restrict_copy(cluster: &dyn Cluster, origin: VolumeId, copy:
     if ![origin, copy].into_iter().any(|volume| grants::has_grants(&cluster.view(), volume)) {
         return Ok(());
     }
-    member(cluster)?.transact(|view, changes| Audience::of(view, origin).limit(view, changes, copy)).await
+    cluster
+        .daemon()?
+        .serving
+        .member()
+        .transact(|view, changes| Audience::of(view, origin).limit(view, changes, copy))
+        .await
 }
 
 /// Gives the grants of `old` to the volume that replaces it.
@@ -206,5 +207,5 @@ pub(crate) async fn copy_grants(cluster: &dyn Cluster, old: VolumeId, new: Volum
     if ![old, new].into_iter().any(|volume| grants::has_grants(&cluster.view(), volume)) {
         return Ok(());
     }
-    member(cluster)?.transact(|view, changes| grants::copy(view, changes, old, new)).await
+    cluster.daemon()?.serving.member().transact(|view, changes| grants::copy(view, changes, old, new)).await
 }

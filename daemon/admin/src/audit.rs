@@ -36,8 +36,7 @@ fn check_limit(limit: Option<usize>) -> Result<(), ClusterError> {
 
 async fn audit(admin: Admin, Query(query): Query<AuditQuery>) -> Answer<AuditPage> {
     check_limit(query.limit)?;
-    let Some(log) = admin.cluster.audit() else { return invalid("this process has no audit log") };
-    let page = log.page(&query).await;
+    let page = admin.cluster.daemon()?.logs.audit.page(&query).await;
     let summary = |request: &String| {
         Some((request.clone(), op::ALL.iter().find(|rule| rule.matches(request))?.summary.to_owned()))
     };
@@ -52,7 +51,7 @@ async fn events(admin: Admin, Query(query): Query<EventQuery>) -> Answer<EventPa
 
 /// Records a permitted change before and after its execution, and every refusal.
 pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Response {
-    let Some(log) = admin.cluster.audit() else { return next.run(request).await };
+    let Ok(log) = admin.cluster.daemon().map(|daemon| &daemon.logs.audit) else { return next.run(request).await };
     let attempt = attempt(&request);
     let known = request.extensions().get::<Caller>().zip(request.extensions().get::<Rule>());
     let is_recorded = |(caller, rule): &(&Caller, &Rule)| {

@@ -80,10 +80,10 @@ async fn rotate(admin: Admin, Json(request): Json<RotateCertificates>) -> Answer
     if request.all != request.nodes.is_empty() {
         return invalid("specify either the names of nodes or all nodes");
     }
-    let Some(serving) = admin.cluster.serving() else { return invalid(NO_CERTIFICATES) };
+    let member = admin.serving()?.member();
     crate::commit::begin(&*admin.cluster).await?;
-    let nodes = serving.member().transact(|view, transaction| request_rotation(view, transaction, &request)).await?;
-    describe(&*serving.member().newest_view().await?, nodes)
+    let nodes = member.transact(|view, transaction| request_rotation(view, transaction, &request)).await?;
+    describe(&*member.newest_view().await?, nodes)
 }
 
 /// A pending rotation is not requested a second time.

@@ -102,8 +102,7 @@ pub(super) async fn release(
     Json(request): Json<ReleaseClients>,
 ) -> Answer<ReleasedClients> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
-    let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
-    Ok(Json(ReleasedClients { released: serving.release_clients(volume, request.client).await? }))
+    Ok(Json(ReleasedClients { released: admin.serving()?.release_clients(volume, request.client).await? }))
 }
 
 pub(super) async fn fence(
@@ -116,15 +115,14 @@ pub(super) async fn fence(
     if view.is_shared(volume) && request.node.is_none() && request.client.is_none() {
         return invalid(format!("volume {name} is shared, so name the node or the client to fence"));
     }
-    let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
-    let fence = lease::cancellable(&*admin.cluster, serving.fence_clients(volume, &request));
+
+    let fence = lease::cancellable(&*admin.cluster, admin.serving()?.fence_clients(volume, &request));
     Ok(Json(ReleasedClients { released: fence.await? }))
 }
 
 pub(super) async fn fenced(admin: Admin, Path(name): Path<String>) -> Answer<FencedClients> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
-    let Some(serving) = admin.cluster.serving() else { return Ok(Json(FencedClients::default())) };
-    Ok(Json(serving.fenced_clients(volume)?))
+    Ok(Json(admin.serving()?.fenced_clients(volume)?))
 }
 
 /// Fails if a client with one of these fences tries to connect within [`UNFENCE_WATCHES_FOR`]. An idle guest does not, so the caller
@@ -166,7 +164,7 @@ pub(super) async fn unfence(
     Json(request): Json<UnfenceClients>,
 ) -> Answer<FencedClients> {
     let volume = find_volume(&*admin.current_view().await, &name)?.id;
-    let Some(serving) = admin.cluster.serving() else { return Ok(Json(FencedClients::default())) };
+    let serving = admin.serving()?;
     // A process must be named or forced: a new one never has its identity, so only the old guest itself would gain.
     let is_selected = |fence: &str| match &request.client {
         Some(client) => client_name(fence) == client,

@@ -267,8 +267,8 @@ async fn transact_with<T>(
     let mut turn = None;
     for attempt in 0..ATTEMPTS {
         // If all losers of a conflict tried again at once, only one would succeed in each round.
-        if let Some(queue) = cluster.conflict_queue().filter(|_| attempt > 0 && turn.is_none()) {
-            turn = Some(queue.lock().await);
+        if let Some(daemon) = cluster.daemon().ok().filter(|_| attempt > 0 && turn.is_none()) {
+            turn = Some(daemon.conflicts.lock().await);
         }
         let view = newest_view(cluster).await?;
         let (mut records, mut batch) = Default::default();

@@ -1,6 +1,6 @@
 //! The disks of any host. Only that host can open them, so the request is passed on.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, host};
 use crate::handler::{Admin, Answer, Routes, invalid};
 use crate::nodes::find_node;
 use crate::paths::Path;
@@ -69,7 +69,7 @@ impl AddDisk {
         match node.filter(|node| cluster.own_node().is_some_and(|own| own != *node)) {
             Some(_) if self.path.is_relative() => invalid("the path of another host's disk must be absolute"),
             Some(node) => Ok(call(cluster, node, &self, ADD_TIMEOUT).await??),
-            None => cluster.add_device(self.path, self.accepts_copy).await,
+            None => Box::pin(host(cluster.daemon()?)?.devices.add(&self.path, self.accepts_copy)).await,
         }
     }
 }

@@ -24,6 +24,10 @@ pub struct Admin {
 }
 
 impl Admin {
+    pub(super) fn serving(&self) -> Result<&xsan_serving::Serving, ClusterError> {
+        Ok(&self.cluster.daemon()?.serving)
+    }
+
     /// The metadata with every acknowledged change, if there is a quorum.
     pub(super) async fn current_view(&self) -> Arc<MetaState> {
         self.cluster.catch_up().await;

@@ -6,34 +6,27 @@ use crate::paths::Path;
 use axum::Json;
 use raft_meta::options::{Changes, ENCRYPT, POLICY_ENCRYPT, POOL_ENCRYPT, Target};
 use raft_meta::{MetaState, Volume};
-use std::sync::Arc;
 use xsan_api::op;
 use xsan_api::{Done, HealthCode, KeyRotation, KeyStatus, RotateKey, Severity};
 use xsan_cluster::ClusterError;
-use xsan_keys::Keyring;
 
 pub(super) fn routes() -> Routes {
     Routes::new().serve(op::key_status(), status).serve(op::rotate_key(), rotate).serve(op::check_volume_key(), check)
 }
 
-fn keyring(cluster: &dyn Cluster) -> Result<&Arc<Keyring>, ClusterError> {
-    let keyring = cluster.serving().map(xsan_serving::Serving::keys);
-    keyring.ok_or_else(|| ClusterError::Invalid("this process does not serve volumes".into()))
-}
-
 async fn status(admin: Admin) -> Answer<KeyStatus> {
     admin.cluster.catch_up().await;
-    Ok(Json(keyring(&*admin.cluster)?.status().await?))
+    Ok(Json(admin.serving()?.keys().status().await?))
 }
 
 async fn check(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
-    done(keyring(&*admin.cluster)?.check(volume).await)
+    done(admin.serving()?.keys().check(volume).await)
 }
 
 async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotation> {
     let to = request.key_id.map(|id| id.parse()).transpose().map_err(|why: &str| ClusterError::Invalid(why.into()))?;
-    Ok(Json(keyring(&*admin.cluster)?.rotate(to).await?))
+    Ok(Json(admin.serving()?.keys().rotate(to).await?))
 }
 
 /// The volumes whose own live data is encrypted, while plain data stays until somebody acts.
@@ -59,7 +52,7 @@ pub(super) fn enables_encryption(changes: &Changes) -> bool {
 
 /// Refuses changes that turn encryption on while a host lacks the cluster key: writes of its guests would wait.
 pub(super) async fn check_changes(cluster: &dyn Cluster, changes: &Changes) -> Result<(), ClusterError> {
-    if enables_encryption(changes) { keyring(cluster)?.enable().await } else { Ok(()) }
+    if enables_encryption(changes) { cluster.daemon()?.serving.keys().enable().await } else { Ok(()) }
 }
 
 /// Checks that this host can read the source of a copy, and encrypts the target if the source is encrypted.
@@ -70,7 +63,7 @@ pub(super) async fn prepare_copy(
     target: &Volume,
 ) -> Result<(), ClusterError> {
     if view.encrypts(source.id) {
-        keyring(cluster)?.check(source.id).await?;
+        cluster.daemon()?.serving.keys().check(source.id).await?;
         for command in view.option_commands(Target::Volume(target.id), [(ENCRYPT, Some(1))].into()) {
             cluster.propose(command).await?;
         }

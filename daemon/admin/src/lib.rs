@@ -29,7 +29,7 @@ mod lease;
 mod locations;
 mod maintenance;
 pub mod metrics;
-mod nodes;
+pub mod nodes;
 mod notifications;
 mod objects;
 mod options;

@@ -33,7 +33,7 @@ async fn count(store: &dyn SegmentStore, device: DeviceId, volume: VolumeId, byt
 async fn locations(admin: Admin, Path(name): Path<String>) -> Answer<Vec<DataLocation>> {
     let (view, env) = (&admin.cluster.view(), admin.cluster.env());
     let volume = find_volume(view, &name)?;
-    let pool = &admin.cluster.volume_manager().and_then(|volumes| PoolAccess::pool(volumes, volume.pool));
+    let pool = &PoolAccess::pool(admin.serving()?.volumes(), volume.pool);
     let mut counts = Vec::new();
     for device in view.devices.values() {
         let journal = volume.register().set.iter().flat_map(|set| &set.members).any(|it| it.device == device.id);

@@ -22,10 +22,7 @@ pub(crate) async fn check_space(admin: &Admin, node: NodeId, name: &str, seconds
     }
     for (pool, fitting_bytes) in outlook(&facts, &[node].into()).filling_pools {
         let subject = facts.view.pool_named(&pool).map(|pool| Subject::Pool(pool.id));
-        let rate = match admin.cluster.telemetry() {
-            Some(telemetry) => write_rate(&*telemetry.history_of(subject, HistoryRange::Hour).await),
-            None => None,
-        };
+        let rate = write_rate(&*admin.cluster.daemon()?.telemetry.history_of(subject, HistoryRange::Hour).await);
         let expected = match rate.map(|rate| rate.saturating_mul(seconds.into())) {
             Some(bytes) if bytes <= fitting_bytes => continue,
             Some(bytes) => format!("at the rate of the last hour, they will write {}", format_bytes(bytes)),

@@ -43,7 +43,7 @@ pub async fn serve(cluster: Arc<dyn Cluster>, listener: Listener) {
 
 async fn text(cluster: &dyn Cluster) -> String {
     let view = cluster.view();
-    let mut reported = Told(cluster.registry().snapshot());
+    let mut reported = Told(cluster.daemon().map_or_default(|daemon| daemon.registry.snapshot()));
     reported.nodes(&view);
     reported.feature_version(&view);
     reported.process();

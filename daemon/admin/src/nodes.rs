@@ -6,7 +6,7 @@ use crate::paths::Path;
 use crate::{commit, jobs};
 use axum::Json;
 use axum::extract::Query;
-use raft_meta::{Command, Name, NodeState};
+use raft_meta::{Command, Consensus, Name, NodeState, TokenRecord};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::op;
@@ -20,8 +20,10 @@ use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
 use xsan_control::headroom;
 use xsan_control::survival::{self, AtRisk, failed_device};
+use xsan_env::Env;
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, ErrorKind, NodeId};
+use xsan_wire::join;
 
 /// Maintenance suspends the rebuild of a node.
 const OPERATOR_MAINTENANCE_DAYS_MAX: u32 = 7;
@@ -45,8 +47,28 @@ async fn create_token(admin: Admin, Json(request): Json<CreateToken>) -> Answer<
     commit::begin(&*admin.cluster).await?;
     // A view that lacks the first pool would give a token that has already ended.
     admin.cluster.catch_up().await;
-    let token = admin.cluster.join_token(Duration::from_secs(request.seconds), request.uses).await?;
-    Ok(Json(JoinToken { token }))
+    let member = crate::cluster::host(admin.cluster.daemon()?)?.serving.member();
+    let (now_millis, good_for) = (member.time().millis, Duration::from_secs(request.seconds));
+    let token = new_token(&member.env, &*member.consensus, now_millis, good_for, request.uses).await?;
+    Ok(Json(JoinToken { token: token.to_string() }))
+}
+
+/// Creates a join token that is valid from `now_millis`.
+pub async fn new_token(
+    env: &Env,
+    consensus: &dyn Consensus,
+    now_millis: u64,
+    good_for: Duration,
+    uses_left: u32,
+) -> Result<join::JoinToken, ClusterError> {
+    let view = consensus.view();
+    let Some(authority) = &view.hosts.authority else { return invalid("the cluster has no certificate authority") };
+    let token = join::JoinToken::new(view.cluster, &authority.certificate, view.new_token_number(env.random()));
+    let token = token.map_err(|error| ClusterError::Join(error.to_string()))?;
+    let expires_millis = now_millis.saturating_add(u64::try_from(good_for.as_millis()).unwrap_or(u64::MAX));
+    let record = TokenRecord { secret_hash: token.secret_hash(), expires_millis, uses_left };
+    consensus.propose(Command::AddToken { number: token.number(), token: record, now_millis }).await?;
+    Ok(token)
 }
 
 async fn list_tokens(admin: Admin) -> Answer<Vec<TokenInfo>> {
@@ -175,8 +197,8 @@ async fn set_maintenance(
 
 async fn journals(admin: Admin, Path(name): Path<String>) -> Answer<MovingJournals> {
     let node = find_node(&admin, &name)?;
-    let Some(serving) = admin.cluster.serving() else { return Ok(Json(MovingJournals::default())) };
-    Ok(Json(xsan_serving::departure::moving_journals(serving, node).await))
+
+    Ok(Json(xsan_serving::departure::moving_journals(admin.serving()?, node).await))
 }
 
 /// Waits until the status has a restart check of `node` that began after this call, so that an old one cannot approve a restart.

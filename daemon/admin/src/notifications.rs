@@ -38,8 +38,7 @@ async fn test(
     Path(name): Path<String>,
     Json(request): Json<TestNotification>,
 ) -> Answer<Vec<NotificationTest>> {
-    let Some(notifier) = admin.cluster.notifier() else { return invalid("this process sends no notifications") };
-    Ok(Json(notifier.test(&name, request.all_hosts).await?))
+    Ok(Json(admin.cluster.daemon()?.notifier.test(&name, request.all_hosts).await?))
 }
 
 async fn list_mutes(admin: Admin) -> Answer<Vec<MuteInfo>> {

@@ -116,7 +116,7 @@ pub(super) async fn set(cluster: &dyn Cluster, target: Target, mut changes: Chan
     }
     if let Some(volume) = unshared {
         // A client keeps its right to write until its connection ends.
-        cluster.reconnect_clients(volume.name.to_string()).await?;
+        Box::pin(cluster.daemon()?.serving.reconnect_clients(volume.name.as_str())).await?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ pub(super) fn routes() -> Routes {
 
 async fn support_bundle(admin: Admin) -> Result<Bytes, Refusal> {
     let socket = admin.cluster.facts_of(&|_| None).await.dir.join("admin.sock");
-    if admin.cluster.serving().is_none() || !socket.exists() {
+    if admin.serving().is_err() || !socket.exists() {
         return invalid("this process has no admin socket");
     }
     let failed = || ClusterError::io("cannot create the support bundle");

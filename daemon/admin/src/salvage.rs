@@ -58,7 +58,7 @@ pub(super) fn routes() -> Routes {
 
 /// What of a volume is lost. If it does not open, that is all of it, and the reason is returned too.
 async fn lost(cluster: &dyn Cluster, name: &str) -> Result<(KnownLoss, Option<String>), ClusterError> {
-    match cluster.lost(name.to_owned()).await {
+    match cluster.daemon()?.serving.lost(name).await {
         Err(ClusterError::Lost { why, .. }) => {
             let ranges = std::iter::once(0..find_volume(&cluster.view(), name)?.register().size).collect();
             let why = format!("volume {name} cannot be opened: {why}");
@@ -91,7 +91,7 @@ async fn lost_data(admin: Admin, Path(name): Path<String>) -> Answer<LostData> {
 
 /// Reads a volume for a moment. If it does not open, all the rest of it is unreadable.
 async fn unreadable(admin: Admin, Path(name): Path<String>, query: Query<UnreadableQuery>) -> Answer<Unreadable> {
-    match admin.cluster.unreadable(name.clone(), query.from).await {
+    match admin.serving()?.unreadable(&name, query.from).await {
         Err(ClusterError::Lost { .. }) => {
             let size = find_volume(&admin.cluster.view(), &name)?.register().size;
             let ranges = (query.from < size).then(|| LostRange::from(query.from..size));
@@ -134,9 +134,8 @@ async fn salvage(
     }
     let progress = begin(&running, target)?;
     let salvage = prepare(cluster, &view, source, target).await?;
-    crate::lease::leased(cluster, cluster.attach(name.clone())).await?;
-    let attached = cluster.volume_manager().and_then(|volumes| volumes.serving(target.id));
-    let attached = attached.ok_or(VolumeError::Closed)?;
+    crate::lease::leased(cluster, admin.serving()?.attach(&name)).await?;
+    let attached = admin.serving()?.volumes().serving(target.id).ok_or(VolumeError::Closed)?;
     if attached.volume.live_bytes() > 0 {
         return invalid(format!("volume {name} is not empty"));
     }
@@ -189,20 +188,19 @@ async fn prepare(
             return invalid(text);
         }
     }
-    let volumes =
-        cluster.volume_manager().ok_or_else(|| ClusterError::Invalid("this process does not serve volumes".into()))?;
+    let serving = &cluster.daemon()?.serving;
     // The journal of an owner cannot be read without fencing it. A source without one is not opened: that would free data.
     let is_served = facts.volume(source.id).is_some_and(|report| report.state == "serving");
     let checkpoint = || async {
-        match volumes.serving(source.id) {
+        match serving.volumes().serving(source.id) {
             Some(attached) => attached.volume.prepare_close().await.is_ok(),
-            None => cluster.checkpoint_elsewhere(source.id).await,
+            None => serving.checkpoint_elsewhere(source.id).await,
         }
     };
     // The first answer may be that of a checkpoint that was already under way.
     let is_checkpointed = is_served && checkpoint().await && checkpoint().await;
     Ok(Salvage {
-        source: volumes.config_of(source)?,
+        source: serving.volumes().config_of(source)?,
         origin: origin_of(view, source.id),
         is_checkpointed,
         is_suspect: view.suspicion(source.id).is_some(),

@@ -31,7 +31,7 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn shut_down(admin: Admin, Json(request): Json<ShutDown>) -> Answer<ShutdownReport> {
-    if admin.cluster.shutdown_gate().is_none() {
+    if admin.cluster.own_node().is_none() {
         return invalid("`xsan dev` runs all nodes in one process; stop it with SIGTERM or Ctrl-C");
     }
     if !(1..=TIMEOUT_SECONDS_MAX).contains(&request.timeout_seconds) {
@@ -147,7 +147,7 @@ impl Coordinator {
         let left = (self.limit + EXIT_AFTER).saturating_sub(now.since(self.began));
         let request = Shutdown { step, limit_millis: u32::try_from(left.as_millis()).unwrap_or(u32::MAX) };
         match member.is(node) {
-            true => Some(self.cluster.shutdown_gate()?.serve(now, request)),
+            true => Some(self.cluster.daemon().ok()?.shutdown.serve(now, request)),
             false => member.call(node, &request, RESPOND_WITHIN).await,
         }
     }
@@ -158,6 +158,6 @@ impl Coordinator {
         let own = self.cluster.own_node();
         nodes.retain(|node| Some(*node) != own);
         join_all(nodes.into_iter().map(|node| self.order(node, Some(Step::Exit))).collect::<Vec<_>>()).await;
-        self.cluster.shutdown_gate().inspect(|gate| gate.open());
+        self.cluster.daemon().ok().inspect(|daemon| daemon.shutdown.open());
     }
 }

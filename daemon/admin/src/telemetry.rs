@@ -1,5 +1,6 @@
 //! The routes that consoles poll. Their requests share what is fetched from other hosts (docs/design/management.md#telemetry).
 
+use crate::cluster::Daemon;
 use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_device, find_pool, find_volume, invalid};
 use crate::nodes::find_node;
 use crate::paths::Path;
@@ -46,10 +47,6 @@ pub(super) fn note_change(admin: &Admin) {
     admin.cluster.telemetry().inspect(|telemetry| telemetry.note_change());
 }
 
-fn telemetry(admin: &Admin) -> Result<&Telemetry, Refusal> {
-    admin.cluster.telemetry().map_or_else(|| invalid("this process records no telemetry"), Ok)
-}
-
 pub(super) async fn snapshot(admin: &Admin) -> Arc<Snapshot> {
     let cluster = &*admin.cluster;
     let fetch = |previous: Option<Arc<Snapshot>>| async move {
@@ -72,7 +69,7 @@ async fn snapshot_with<T: PartialEq>(admin: &Admin, find: impl Fn(&MetaState) ->
     if find(&shared.facts.view) == find(&admin.cluster.view()) {
         return shared;
     }
-    admin.cluster.telemetry().inspect(|telemetry| telemetry.note_change());
+    note_change(admin);
     snapshot(admin).await
 }
 
@@ -142,7 +139,7 @@ async fn list_trash(admin: Admin) -> Answer<Vec<TrashedVolume>> {
 }
 
 async fn history_of(admin: &Admin, subject: Option<Subject>, query: HistoryQuery) -> Answer<History> {
-    Ok(Json(History::clone(&*telemetry(admin)?.history_of(subject, query.range).await)))
+    Ok(Json(History::clone(&*admin.cluster.daemon()?.telemetry.history_of(subject, query.range).await)))
 }
 
 async fn history(admin: Admin, Query(query): Query<HistoryQuery>) -> Answer<History> {
@@ -196,8 +193,7 @@ async fn backups(admin: Admin, Path(name): Path<String>) -> Answer<VolumeBackups
     let volume = find_volume(&view, &name)?.id;
     // The listing serves the next request if this client does not wait for it.
     detached(admin.clone(), async move {
-        let (telemetry, mut found) = (telemetry(&admin)?, VolumeBackups::default());
-        let Some(scheduler) = admin.cluster.scheduler() else { return invalid("this process does not run backups") };
+        let (Daemon { telemetry, scheduler, .. }, mut found) = (admin.cluster.daemon()?, VolumeBackups::default());
         let schedules: Vec<_> =
             view.backup_schedules.values().filter(|it| scheduled_volumes(&view, it).contains(&volume)).collect();
         for schedule in schedules {

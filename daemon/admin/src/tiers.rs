@@ -59,7 +59,8 @@ pub async fn set(
     }
     // What is not as it was is not marked anew: data may be missing there.
     let is_new = view.tiers.values().all(|tier| tier.place != place);
-    cluster.mark_bucket(place.clone(), is_new).await?;
+    let serving = &cluster.daemon()?.serving;
+    serving.pools().tiers().adopt(serving.member(), &place, is_new).await?;
     let tier = Some(Tier { place, cold_after_seconds });
     commit::set(cluster, Command::SetTier { pool, tier }).await?;
     cluster.follow_pools().await

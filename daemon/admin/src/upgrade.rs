@@ -4,7 +4,6 @@ use crate::handler::{Admin, Answer, Routes, invalid};
 use axum::Json;
 use xsan_api::op;
 use xsan_api::{FinalizeUpgrade, UpgradeStatus};
-use xsan_cluster::{ClusterError, Member};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -13,20 +12,16 @@ pub(super) fn routes() -> Routes {
         .serve(op::finalize_upgrade(), finalize)
 }
 
-fn member(admin: &Admin) -> Result<&Member, ClusterError> {
-    admin.cluster.serving().map_or_else(|| invalid("this process is not a host"), |serving| Ok(serving.member()))
-}
-
 async fn show(admin: Admin) -> Answer<UpgradeStatus> {
     Ok(Json(xsan_control::upgrade::status(&admin.cluster.facts_of(&|_| None).await)))
 }
 
 async fn hold(admin: Admin) -> Answer<UpgradeStatus> {
-    member(&admin)?.hold_feature_version().await?;
+    admin.serving()?.member().hold_feature_version().await?;
     show(admin).await
 }
 
 async fn finalize(admin: Admin, Json(request): Json<FinalizeUpgrade>) -> Answer<UpgradeStatus> {
-    member(&admin)?.finalize_upgrade(&request.without).await?;
+    admin.serving()?.member().finalize_upgrade(&request.without).await?;
     show(admin).await
 }

@@ -256,7 +256,9 @@ async fn change_volume(
         if size < old {
             clients::refuse_disconnected(&*admin.cluster, volume).await?;
         }
-        let resized = admin.cluster.change_size(name.clone(), ChangeSize { volume: id, size, only_grows: size >= old });
+        let resized = Box::pin(async {
+            admin.serving()?.change_size(&name, ChangeSize { volume: id, size, only_grows: size >= old }).await
+        });
         let resized = async {
             if size >= old {
                 return resized.await;
@@ -292,21 +294,22 @@ async fn change_volume(
 }
 
 async fn attach_volume(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    let cluster = &*admin.cluster;
-    let Some(serving) = cluster.serving() else { return done(cluster.attach(name).await) };
-    done(serving.attach_if(&name, || lease::check_awaited(cluster).is_ok()).await)
+    done(admin.serving()?.attach_if(&name, || lease::check_awaited(&*admin.cluster).is_ok()).await)
 }
 
 async fn stand_by(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(admin.cluster.stand_by(name).await)
+    if admin.cluster.own_node().is_none() {
+        return invalid("all nodes run in one process, so a live migration does not need to move the volume");
+    }
+    done(admin.serving()?.stand_by(&name).await)
 }
 
 async fn end_standby(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
-    admin.cluster.serving().inspect(|serving| serving.end_standby(volume));
+    admin.serving()?.end_standby(volume);
     Ok(Json(Done {}))
 }
 
 async fn reconnect_clients(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(admin.cluster.reconnect_all_clients(name).await)
+    done(admin.serving()?.reconnect_all_clients(&name).await)
 }

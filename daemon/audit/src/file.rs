@@ -56,12 +56,6 @@ pub(crate) struct LogFile {
 }
 
 impl LogFile {
-    /// A file that does not exist yet.
-    pub fn new(directory: &Arc<dyn Directory>, name: &'static str, lines_max: usize) -> Self {
-        let progress = watch::Sender::new(Progress::default());
-        Self { directory: Arc::clone(directory), name, lines_max, lines: Some(0), progress }
-    }
-
     pub async fn open<T: DeserializeOwned>(
         directory: &Arc<dyn Directory>,
         name: &'static str,
@@ -73,7 +67,10 @@ impl LogFile {
             tracing::warn!(file = name, lines = damaged, "skipped incomplete or damaged lines of a log");
         }
         let lines = (damaged == 0).then_some(values.len());
-        Ok((Self { lines, ..Self::new(directory, name, lines_max) }, values))
+        Ok((
+            Self { directory: Arc::clone(directory), name, lines_max, lines, progress: watch::Sender::default() },
+            values,
+        ))
     }
 
     /// Declares that the file has every change up to `revision`.

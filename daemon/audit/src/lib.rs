@@ -18,7 +18,6 @@ use std::io;
 use std::sync::Arc;
 use xsan_cluster::events::HISTORY_MAX;
 use xsan_cluster::{Events, Member};
-use xsan_env::file::MemoryDirectory;
 use xsan_env::{Directory, Env, TaskHandle};
 
 const AUDIT_FILE: &str = "audit-1.log";
@@ -26,39 +25,6 @@ const EVENTS_FILE: &str = "events-1.log";
 /// A file is rewritten when it would exceed this many lines. A request takes two.
 const AUDIT_LINES_MAX: usize = 100_000;
 const EVENT_LINES_MAX: usize = 2 * HISTORY_MAX;
-
-/// The files of both logs, with their content.
-pub struct Stored {
-    audit_file: LogFile,
-    entries: Entries,
-    event_file: LogFile,
-    events: Events,
-}
-
-impl Stored {
-    /// Reads the logs in `directory`, and skips damaged lines.
-    ///
-    /// # Errors
-    /// A file cannot be read.
-    pub async fn open(directory: Arc<dyn Directory>) -> io::Result<Self> {
-        let (audit_file, stored) = LogFile::open(&directory, AUDIT_FILE, AUDIT_LINES_MAX).await?;
-        let mut entries = Entries::default();
-        stored.into_iter().for_each(|entry| entries.merge(entry));
-        let (event_file, events) = LogFile::open(&directory, EVENTS_FILE, EVENT_LINES_MAX).await?;
-        Ok(Self { audit_file, entries, event_file, events: Events::restore(events) })
-    }
-
-    /// Empty logs that end with the process.
-    pub fn in_memory() -> Self {
-        let directory: Arc<dyn Directory> = Arc::new(MemoryDirectory::new());
-        Self {
-            audit_file: LogFile::new(&directory, AUDIT_FILE, AUDIT_LINES_MAX),
-            entries: Entries::default(),
-            event_file: LogFile::new(&directory, EVENTS_FILE, EVENT_LINES_MAX),
-            events: Events::default(),
-        }
-    }
-}
 
 /// The logs of a daemon.
 pub struct Logs {
@@ -71,12 +37,16 @@ pub struct Logs {
 }
 
 impl Logs {
-    /// Continues the stored logs.
-    pub fn new(member: &Member, stored: Stored) -> Self {
-        let Stored { audit_file, entries, event_file, events } = stored;
+    /// Continues the logs in `directory`, and skips damaged lines.
+    pub async fn open(member: &Member, directory: Arc<dyn Directory>) -> io::Result<Self> {
+        let (audit_file, stored) = LogFile::open(&directory, AUDIT_FILE, AUDIT_LINES_MAX).await?;
+        let mut entries = Entries::default();
+        stored.into_iter().for_each(|entry| entries.merge(entry));
+        let (event_file, stored) = LogFile::open(&directory, EVENTS_FILE, EVENT_LINES_MAX).await?;
+        let events = Arc::new(Events::restore(stored));
         event_file.holds(*events.subscribe().borrow());
         let audit = AuditLog::new(member, audit_file, entries);
-        Self { audit, events: Arc::new(events), env: member.env.clone(), event_file: Arc::new(event_file) }
+        Ok(Self { audit, events, env: member.env.clone(), event_file: Arc::new(event_file) })
     }
 
     /// Records the start of the daemon, and starts the tasks that store and replicate the logs.

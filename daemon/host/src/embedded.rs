@@ -4,31 +4,30 @@
 use raft_meta::MetaState;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use xsan_cluster::Member;
 use xsan_cluster::events::News;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{IoCounts, NodeFacts, NodeReport};
+use xsan_cluster::{ClusterError, Member};
 use xsan_env::Mutex;
 use xsan_node::Node;
 use xsan_serving::VolumeManager;
+use xsan_storage::Storage;
 use xsan_storage::follow::Follower;
 use xsan_storage::handle::NodeHandle;
 use xsan_storage::scrub::{self, Scrubber};
 use xsan_telemetry::Device;
 use xsan_types::NodeId;
-use xsan_wire::node::NodeApi;
+use xsan_wire::node::{DeviceStatus, NodeApi};
 
 /// A storage node inside a daemon. It can stop and start while the daemon runs.
-pub struct EmbeddedNode {
-    /// Its id.
+pub(crate) struct EmbeddedNode {
     pub id: NodeId,
     /// How pools reach it.
     pub handle: Arc<NodeHandle>,
-    dir: PathBuf,
+    pub dir: PathBuf,
     running: Mutex<Option<Running>>,
     /// When its state last changed, in milliseconds since 1970.
-    since_millis: AtomicU64,
+    pub since_millis: Mutex<u64>,
 }
 
 /// An open node and its tasks.
@@ -55,23 +54,35 @@ impl Running {
 impl EmbeddedNode {
     /// A stopped node whose files are in `dir`.
     pub(crate) fn new(id: NodeId, dir: PathBuf, now_millis: u64) -> Self {
-        Self { id, handle: Arc::default(), dir, running: Mutex::default(), since_millis: AtomicU64::new(now_millis) }
+        Self { id, handle: Arc::default(), dir, running: Mutex::default(), since_millis: Mutex::new(now_millis) }
     }
 
-    pub(crate) fn dir(&self) -> &Path {
-        &self.dir
+    pub(crate) fn index(&self) -> PathBuf {
+        self.dir.join("index")
     }
 
     pub(crate) fn device_file(&self) -> PathBuf {
         self.dir.join("device.img")
     }
 
-    fn running(&self) -> Option<Running> {
+    pub(crate) fn running(&self) -> Option<Running> {
         self.running.lock().clone()
     }
 
-    pub(crate) fn is_running(&self) -> bool {
-        self.running.lock().is_some()
+    /// Opens its storage, as a new incarnation.
+    pub(crate) async fn open(
+        &self,
+        storage: &Storage,
+        view: &MetaState,
+    ) -> Result<(Arc<Node>, DeviceStatus), ClusterError> {
+        let name = view.node(self.id).map_or_else(|| self.id.to_string(), |node| node.name.to_string());
+        let failed = |reason: String| ClusterError::Node { node: name.clone(), reason };
+        let disk = storage.open_disk(&self.device_file(), None).await?;
+        let opened = storage.open_node(view.cluster, self.id).await?;
+        storage.add_device(&opened, &name, &(disk, self.index())).await?;
+        let statuses = opened.devices().await.map_err(|error| failed(error.to_string()))?;
+        let status = statuses.into_iter().next().ok_or_else(|| failed("the node has no device".into()))?;
+        Ok((opened, status))
     }
 
     /// Makes `node` reachable, and has it follow the metadata. `publish` receives the findings of its scrub.
@@ -95,30 +106,26 @@ impl EmbeddedNode {
     pub(crate) fn take(&self) -> Option<Running> {
         self.running.lock().take()
     }
-
-    pub(crate) fn note_change(&self, now_millis: u64) {
-        self.since_millis.store(now_millis, Ordering::Relaxed);
-    }
 }
 
 /// All nodes of a cluster, in order, if one daemon runs them.
+#[derive(Default)]
 pub(crate) struct EmbeddedNodes {
-    nodes: Vec<EmbeddedNode>,
+    pub nodes: Vec<EmbeddedNode>,
+    /// Serializes stops and starts.
+    pub changing: tokio::sync::Mutex<()>,
     /// The handle of every node that was removed before the start.
     removed: Arc<NodeHandle>,
 }
 
 impl EmbeddedNodes {
     pub(crate) fn new(nodes: Vec<EmbeddedNode>) -> Arc<Self> {
-        Arc::new(Self { nodes, removed: Arc::default() })
+        Arc::new(Self { nodes, ..Self::default() })
     }
 
-    pub(crate) fn all(&self) -> &[EmbeddedNode] {
-        &self.nodes
-    }
-
-    pub(crate) fn get(&self, id: NodeId) -> Option<&EmbeddedNode> {
-        self.nodes.iter().find(|node| node.id == id)
+    pub(crate) fn named(&self, view: &MetaState, name: &str) -> Result<&EmbeddedNode, ClusterError> {
+        let id = view.node_named(name).map(|node| node.id);
+        self.nodes.iter().find(|node| Some(node.id) == id).ok_or_else(|| ClusterError::NoNode(name.to_owned()))
     }
 
     /// What the running nodes report of their storage.
@@ -142,7 +149,7 @@ impl EmbeddedNodes {
             Some(NodeFacts {
                 id: node.id,
                 state: view.node(node.id)?.state,
-                since_millis: node.since_millis.load(Ordering::Relaxed),
+                since_millis: *node.since_millis.lock(),
                 reason: if node.handle.is_up() { "it is running" } else { "it was stopped" }.to_owned(),
                 address: String::new(),
                 metadata: None,
@@ -183,7 +190,7 @@ impl EmbeddedNodes {
 
 impl Peers for EmbeddedNodes {
     fn storage_of(&self, node: NodeId) -> Arc<dyn NodeApi> {
-        Arc::<NodeHandle>::clone(self.get(node).map_or(&self.removed, |node| &node.handle))
+        Arc::<NodeHandle>::clone(self.nodes.iter().find(|it| it.id == node).map_or(&self.removed, |node| &node.handle))
     }
 
     fn renew(&self, _node: NodeId) {

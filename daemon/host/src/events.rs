@@ -1,25 +1,14 @@
-//! Opens the stored logs, and records the events that follow from changes of the metadata and from losing its leader.
+//! Records the events that follow from changes of the metadata and from losing its leader.
 
-use crate::lazy_directory::LazyDirectory;
 use raft_meta::{Consensus, RaftGroup};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_audit::Stored;
-use xsan_cluster::ClusterError;
 use xsan_cluster::events::Events;
 use xsan_control::events::{differences, event, unreported_suspects};
 use xsan_env::Env;
 
 /// Longer than an election takes.
 const LEADERLESS_FOR: Duration = Duration::from_secs(5);
-
-/// Reads the audit log and the events of the daemon in `dir`.
-pub(crate) async fn open(env: &Env, dir: &Path) -> Result<Stored, ClusterError> {
-    let path = dir.join("log");
-    let opened = Stored::open(Arc::new(LazyDirectory::new(env, path.clone())));
-    opened.await.map_err(ClusterError::io(format!("cannot read the audit log and the events in {}", path.display())))
-}
 
 /// Follows the metadata until its replica ends.
 pub async fn follow(env: Env, consensus: Arc<dyn Consensus>, events: Arc<Events>) {

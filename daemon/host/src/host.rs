@@ -1,6 +1,7 @@
 //! The composition root of a host's daemon: it creates the metadata replica, the storage node, serving and membership, connects
 //! them, and starts and stops their tasks (docs/design/hosts.md). [`crate::join`] describes the directory.
 
+mod nodes;
 pub(crate) mod problems;
 pub(crate) mod services;
 mod stop;
@@ -9,6 +10,7 @@ use self::services::{admitter, services};
 use crate::embedded::{EmbeddedNode, EmbeddedNodes};
 use crate::join::Admitter;
 use crate::join::identity::Identity;
+use crate::keys::OfHost;
 use crate::leader::{Leader, LeaderState};
 use crate::membership::detection::{Beats, Heard};
 use crate::membership::garbage::WhileUnmet;
@@ -28,6 +30,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use xsan_admin::Cluster;
+use xsan_admin::cluster::Daemon;
 use xsan_admin::cluster::SelectVolume;
 use xsan_audit::{AuditLog, Logs, Stored};
 use xsan_cluster::connectivity::LinkProber;
@@ -68,41 +71,30 @@ pub struct Host {
     /// The nodes that it runs if it is no node itself.
     pub(crate) embedded: Option<Arc<EmbeddedNodes>>,
     pub(crate) membership: Arc<Membership>,
-    serving: Arc<Serving>,
     refused: Arc<xsan_cluster::report::RefusedClients>,
     dir: PathBuf,
     settings: Settings,
-    registry: Registry,
-    events: Arc<Events>,
-    logs: Logs,
-    buffers: BufPool,
+    pub(crate) daemon: Daemon,
     copies: Arc<Copies>,
     settings_file: Arc<SettingsFile>,
     restart: RestartCheck,
     node: Arc<Node>,
-    devices: Arc<Devices>,
     admitter: Admitter,
     follower: Follower,
     memory: LeaderState,
     budget: HostMemory,
-    scheduler: Arc<Scheduler>,
-    replicator: Arc<Replicator>,
     scrubber: Arc<Scrubber>,
-    telemetry: Arc<Telemetry>,
-    notifier: Arc<Notifier>,
-    conflict_queue: tokio::sync::Mutex<()>,
     server: Server,
     endpoint: Endpoint,
     tasks: Mutex<Vec<TaskHandle>>,
     /// They end after the others.
     log_tasks: Mutex<Vec<TaskHandle>>,
     problems_recorded_at: Mutex<xsan_env::Moment>,
-    shutdown: Gate,
     lock: Option<std::fs::File>,
 }
 
 /// What the tasks of a daemon's own node consume.
-struct NodeInputs {
+pub(crate) struct NodeInputs {
     listener: Listener,
     heard: Receiver<Heard>,
     prober: Arc<LinkProber>,
@@ -124,10 +116,8 @@ impl Host {
     ) -> Result<Option<Arc<Self>>, ClusterError> {
         crate::settings::check_block_cache(settings.block_cache_bytes()?)?;
         let parts = Parts::of_machine(env, dir, settings, options).await?;
-        let stored = events::open(env, dir).await?;
         let new_addresses = NewAddresses::read(dir, parts.identity.node, &parts.settings.address);
-        let HostOptions { page_cache_bytes, tuning, .. } = options;
-        let (host, inputs) = Self::assemble(env, parts, stored, new_addresses, None, page_cache_bytes, tuning)?;
+        let (host, inputs) = Self::assemble(env, parts, new_addresses, None, options).await?;
         host.start_node_tasks(inputs);
         let outcome = tokio::select! {
             biased;
@@ -147,44 +137,26 @@ impl Host {
 
     /// Must precede [`Host::start`], and every client.
     pub(crate) async fn reach_minimum_version(&self) -> Result<(), ClusterError> {
-        gate::reach_minimum(&self.member, self.links(), self.node_id()).await
+        gate::reach_minimum(&self.member, &self.membership.links, self.node_id()).await
     }
 
-    /// Assembles a daemon and starts it. Its audit log and its events are kept only in memory. Its cluster must have
-    /// [`FEATURE_VERSION_MIN`](raft_meta::format::FEATURE_VERSION_MIN).
-    ///
-    /// # Errors
-    /// A pool of the metadata cannot be served.
-    pub fn run(env: &Env, parts: Parts, page_cache_bytes: usize, tuning: Tuning) -> Result<Arc<Self>, ClusterError> {
-        let (stored, new_addresses) = (Stored::in_memory(), NewAddresses::default());
-        let (host, inputs) = Self::assemble(env, parts, stored, new_addresses, None, page_cache_bytes, tuning)?;
+    /// Assembles a daemon and starts it. Its cluster must have [`FEATURE_VERSION_MIN`](raft_meta::format::FEATURE_VERSION_MIN).
+    pub async fn run(env: &Env, parts: Parts, options: HostOptions) -> Result<Arc<Self>, ClusterError> {
+        let (host, inputs) = Self::assemble(env, parts, NewAddresses::default(), None, options).await?;
         host.start_node_tasks(inputs);
         host.start();
         Ok(host)
     }
 
-    /// Assembles a daemon that is no node, and runs all `nodes` of its cluster. The caller opens them, and then calls [`Host::start`].
-    pub(crate) async fn embed(
+    /// A daemon with `embedded` nodes is no node itself.
+    pub(crate) async fn assemble(
         env: &Env,
         parts: Parts,
-        nodes: &Arc<EmbeddedNodes>,
-        page_cache_bytes: usize,
-        tuning: Tuning,
-    ) -> Result<Arc<Self>, ClusterError> {
-        let (stored, nodes) = (events::open(env, &parts.dir).await?, Some(Arc::clone(nodes)));
-        Ok(Self::assemble(env, parts, stored, NewAddresses::default(), nodes, page_cache_bytes, tuning)?.0)
-    }
-
-    fn assemble(
-        env: &Env,
-        parts: Parts,
-        stored: Stored,
         new_addresses: NewAddresses,
         embedded: Option<Arc<EmbeddedNodes>>,
-        page_cache_bytes: usize,
-        tuning: Tuning,
+        HostOptions { page_cache_bytes, tuning, .. }: HostOptions,
     ) -> Result<(Arc<Self>, NodeInputs), ClusterError> {
-        let Parts { dir, settings, identity, buffers, storage, endpoint, links, group, listener, node, .. } = parts;
+        let Parts { dir, settings, identity, storage, endpoint, links, group, listener, node, .. } = parts;
         endpoint.set_peers(peer_count(&group.view(), &identity));
         if embedded.is_none() {
             node.set_garbage_policy(Arc::new(WhileUnmet(group.clone())));
@@ -196,11 +168,14 @@ impl Host {
         #[cfg(feature = "canary")]
         let own = xsan_storage::canary::wrap(own);
         let member = match &embedded {
-            Some(nodes) => embedding_member(env, group, nodes),
+            // The disks of embedded nodes share a file system with the replica, so they hold no copies of it.
+            Some(nodes) => Member { env: env.clone(), consensus: Arc::new(group.clone()), group, peers: nodes.clone() },
             None => node_member(env, group, identity.node, &own, &links, &copies),
         };
         let (consensus, peers) = (Arc::clone(&member.consensus), Arc::clone(&member.peers));
-        let registry = Registry::new();
+        let what = format!("cannot read the audit log and the events in {}", dir.join("log").display());
+        let logs = Logs::open(&member, parts.logs).await.map_err(ClusterError::io(what))?;
+        let (registry, buffers) = (Registry::new(), storage.buffers().clone());
         let (cache, segments) = (Arc::clone(&budget.cache), Arc::clone(&budget.segments));
         let volumes = VolumeManager::with_memory(
             env.clone(),
@@ -220,7 +195,11 @@ impl Host {
         let serving = Serving::new(&member, volumes, pools, addresses, &dir);
         let settings_file =
             Arc::new(SettingsFile { name: settings.name.clone(), dir: dir.clone(), path: OnceLock::new() });
-        serving.keys().set_host(crate::keys::OfHost::new(&settings, &settings_file, &copies));
+        serving.keys().set_host(Arc::new(OfHost {
+            settings: settings.clone(),
+            file: Arc::clone(&settings_file),
+            copies: Arc::clone(&copies),
+        }));
         let (pools, file) = (Arc::clone(serving.pools()), Arc::<SettingsFile>::clone(&settings_file));
         let devices =
             Devices::new(&member, storage, &node, (parts.disks, parts.opened), file, move || pools.poll_soon());
@@ -237,67 +216,52 @@ impl Host {
             beats,
             leadership: Mutex::default(),
         });
-        let logs = Logs::new(&member, stored);
-        let events = Arc::clone(&logs.events);
         let scrub_dir = member.own().map(|_| dir.clone());
         let scheduler = Arc::new(Scheduler::new(&serving));
         let links = Arc::clone(&membership.links);
         let replicator =
             Replicator::new(Site { serving: Arc::clone(&serving), scheduler: Arc::clone(&scheduler), links });
-        let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
-            admitter: admitter(me, &member, &devices),
-            follower: Follower::start_on_host(
-                env,
-                membership.identity.node,
-                &node,
-                &consensus,
-                &peers,
-                limits,
-                progress,
-            ),
-            memory: LeaderState::default(),
+        let follower =
+            Follower::start_on_host(env, membership.identity.node, &node, &consensus, &peers, limits, progress);
+        let daemon = Daemon {
             telemetry: Telemetry::new(&member),
             notifier: Notifier::new(&member),
-            conflict_queue: tokio::sync::Mutex::default(),
-            budget,
+            shutdown: Gate::default(),
+            conflicts: tokio::sync::Mutex::default(),
+            serving,
+            devices,
             scheduler,
-            scrubber: Arc::new(Scrubber::new(
-                env,
-                &node,
-                serving.volumes(),
-                scrub_dir.as_deref(),
-                publisher(&member, &events),
-            )),
-            server: Server::new(
-                &endpoint,
-                services(me, &membership, &serving, &devices, &prober, own)
-                    .with_sites(Arc::<Replicator>::clone(&replicator)),
-            ),
             replicator,
+            logs,
+            registry,
+        };
+        let publish = publisher(&member, &daemon.logs.events);
+        let scrubber = Scrubber::new(env, &node, daemon.serving.volumes(), scrub_dir.as_deref(), publish);
+        let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
+            admitter: admitter(me, &daemon),
+            server: Server::new(&endpoint, services(me, &membership, &daemon, &prober, own)),
+            scrubber: Arc::new(scrubber),
+            memory: LeaderState::default(),
+            refused: Arc::default(),
+            restart: RestartCheck::default(),
+            tasks: Mutex::default(),
+            log_tasks: Mutex::default(),
+            problems_recorded_at: Mutex::new(env.now()),
+            lock: parts.lock,
+            follower,
+            budget,
             endpoint,
             member,
             embedded,
             membership,
-            serving,
-            refused: Arc::default(),
+            daemon,
             dir,
             settings,
-            registry,
-            events,
-            logs,
             copies,
             settings_file,
-            restart: RestartCheck::default(),
-            devices,
-            buffers,
             node,
-            tasks: Mutex::default(),
-            log_tasks: Mutex::default(),
-            problems_recorded_at: Mutex::new(env.now()),
-            shutdown: Gate::default(),
-            lock: parts.lock,
         });
-        host.follower.repair_with(host.serving.volumes());
+        host.follower.repair_with(host.daemon.serving.volumes());
         host.learn(&host.view());
         host.pools().follow(&host.view())?;
         host.guard_pools();
@@ -311,23 +275,24 @@ impl Host {
     /// Starts the tasks that serve volumes, keep the logs and lead the cluster.
     pub(crate) fn start(self: &Arc<Self>) {
         let env = self.env();
-        let events = events::follow(env.clone(), Arc::clone(&self.member.consensus), Arc::clone(&self.events));
+        let events =
+            events::follow(env.clone(), Arc::clone(&self.member.consensus), Arc::clone(&self.daemon.logs.events));
         self.add_tasks([
             env.spawn("metadata", follow(Arc::clone(self))),
             env.spawn("events", events),
             env.spawn("problems", Arc::clone(self).follow_problems()),
-            env.spawn("notifications", Arc::clone(&self.notifier).run()),
-            env.spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
+            env.spawn("notifications", Arc::clone(&self.daemon.notifier).run()),
+            env.spawn("telemetry", Arc::clone(&self.daemon.telemetry).record(Arc::<Self>::clone(self))),
         ]);
-        self.log_tasks.lock().extend(self.logs.start());
-        self.add_tasks(self.serving.start());
+        self.log_tasks.lock().extend(self.daemon.logs.start());
+        self.add_tasks(self.daemon.serving.start());
         self.add_tasks(leader::start(self));
         self.add_tasks([self.request_budgets()]);
     }
 
     /// Passes the volumes' requests for budgets to the leader. That keeps counting off the workers that serve guests.
     fn request_budgets(self: &Arc<Self>) -> TaskHandle {
-        let (host, mut requests) = (Arc::clone(self), self.serving.volumes().budget_requests());
+        let (host, mut requests) = (Arc::clone(self), self.volumes().budget_requests());
         self.member.env.spawn("budgets", async move {
             let ask = |(request, verdict): BudgetRequest| {
                 let host = &host;
@@ -340,14 +305,9 @@ impl Host {
 
     /// Starts to read the SMART data and the classes of the disks, which needs a real machine.
     pub(crate) fn start_disk_checks(self: &Arc<Self>) {
-        let checks = Arc::clone(&self.telemetry).check_disks(Arc::<Self>::clone(self));
-        let classes = Arc::clone(&self.telemetry).detect_classes(Arc::<Self>::clone(self));
+        let checks = Arc::clone(&self.daemon.telemetry).check_disks(Arc::<Self>::clone(self));
+        let classes = Arc::clone(&self.daemon.telemetry).detect_classes(Arc::<Self>::clone(self));
         self.add_tasks([self.env().spawn("disk checks", checks), self.env().spawn("device classes", classes)]);
-    }
-
-    /// Starts the tasks of an embedded node whose storage was opened.
-    pub(crate) fn run_embedded(&self, node: &EmbeddedNode, opened: Arc<Node>) {
-        node.run(opened, &self.member, self.volumes(), publisher(&self.member, &self.events));
     }
 
     /// Starts the tasks that look after its own disks, and that make it a member of the cluster.
@@ -357,8 +317,11 @@ impl Host {
         let mut tasks = vec![
             env.spawn("nodes", async move { server.serve(listener).await }),
             env.spawn("metadata copy", Arc::clone(&self.copies).run()),
-            env.spawn("quorum", events::follow_quorum(env.clone(), self.group().clone(), Arc::clone(&self.events))),
-            env.spawn("disks", Arc::clone(&self.devices).run()),
+            env.spawn(
+                "quorum",
+                events::follow_quorum(env.clone(), self.group().clone(), Arc::clone(&self.daemon.logs.events)),
+            ),
+            env.spawn("disks", Arc::clone(&self.daemon.devices).run()),
             env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
             env.spawn("history", membership().guard_history(Arc::clone(&self.node))),
             env.spawn("rejoin", membership().rejoin()),
@@ -366,14 +329,14 @@ impl Host {
             env.spawn("heartbeat", membership().send_heartbeats(move || Arc::clone(&host).heartbeat_state())),
             env.spawn("link probes", prober.run()),
             env.spawn("detector", detection::lead(Arc::clone(self) as _, Options::default(), heard)),
-            env.spawn("replication", Arc::clone(&self.replicator).run()),
+            env.spawn("replication", Arc::clone(&self.daemon.replicator).run()),
             env.spawn("replicas", membership().add_replicas()),
             env.spawn("gate", gate::raise_version_when_supported(self.member.clone())),
         ];
         if let Some(tls) = self.endpoint.tls().cloned() {
-            let (member, identity, dir) = (self.member.clone(), self.identity().clone(), self.dir.clone());
+            let (member, identity, dir) = (self.member.clone(), self.membership.identity.clone(), self.dir.clone());
             let rotator = certificates::Rotator { member, tls, identity, dir };
-            tasks.push(env.spawn("certificate", rotator.run(publisher(&self.member, &self.events))));
+            tasks.push(env.spawn("certificate", rotator.run(publisher(&self.member, &self.daemon.logs.events))));
         }
         self.add_tasks(tasks);
     }
@@ -385,7 +348,7 @@ impl Host {
 
     /// What serves its volumes. It is also the gateway's [`Exports`](xsan_gateway::Exports).
     pub fn serving(&self) -> &Arc<Serving> {
-        &self.serving
+        &self.daemon.serving
     }
 
     /// Time, randomness and tasks.
@@ -403,24 +366,14 @@ impl Host {
         &self.settings
     }
 
-    /// Its identity when it started. A rotation replaces the key and the certificate.
-    pub fn identity(&self) -> &Identity {
-        &self.membership.identity
-    }
-
     /// I/O memory.
     pub fn buffers(&self) -> &BufPool {
-        &self.buffers
-    }
-
-    /// The counters of all components.
-    pub fn registry(&self) -> &Registry {
-        &self.registry
+        self.daemon.devices.storage().buffers()
     }
 
     /// `uring` or `threads`.
     pub fn backend(&self) -> &'static str {
-        self.devices.storage().backend()
+        self.daemon.devices.storage().backend()
     }
 
     /// Its node id.
@@ -438,11 +391,6 @@ impl Host {
         &self.member.group
     }
 
-    /// Its devices.
-    pub fn devices(&self) -> &Devices {
-        &self.devices
-    }
-
     /// What admits new hosts.
     #[must_use]
     pub fn admitter(&self) -> &Admitter {
@@ -456,17 +404,12 @@ impl Host {
 
     /// Its pools.
     pub fn pools(&self) -> &Pools {
-        self.serving.pools()
-    }
-
-    /// Its connections to other nodes.
-    pub fn links(&self) -> &Arc<Links> {
-        &self.membership.links
+        self.daemon.serving.pools()
     }
 
     /// What serves the hosts of other clusters.
     pub fn sites(&self) -> &dyn xsan_wire::site::SiteService {
-        &*self.replicator
+        &*self.daemon.replicator
     }
 
     /// Its scrubber.
@@ -476,27 +419,22 @@ impl Host {
 
     /// The volumes it serves.
     pub fn volumes(&self) -> &VolumeManager {
-        self.serving.volumes()
+        self.daemon.serving.volumes()
     }
 
     /// Sets the gateway whose clients are counted and disconnected.
     pub fn set_gateway(&self, gateway: xsan_gateway::server::Server) {
-        self.add_tasks(crate::access::enforce(self, &gateway, &self.dir, &self.refused));
-        self.serving.set_gateway(gateway);
+        self.add_tasks([crate::access::enforce(&self.daemon, &gateway, &self.dir, &self.refused)]);
+        self.daemon.serving.set_gateway(gateway);
     }
 
-    /// How long a disk has not answered: its probe, or a write that hangs.
-    pub fn disk_silent_for(&self) -> Duration {
-        self.devices.silent_for()
-    }
-
-    /// What a heartbeat carries: [`Host::disk_silent_for`], and the version of the report.
+    /// What a heartbeat carries: how long a disk has not responded, and the version of the report.
     pub(crate) async fn heartbeat_state(self: Arc<Self>) -> (Duration, xsan_cluster::report::ReportVersion) {
         let (backfills, scrub) = (self.follower.backfills(), Some(self.scrubber.report()));
         let unmet = self.group().known_history().unmet().borrow().hosts.iter().copied().collect();
         let refused = self.refused.recent(self.member.env.now());
         let storage = NodeReport { backfills, scrub, unmet, refused, ..NodeReport::of_storage(&self.node).await };
-        (self.disk_silent_for(), self.serving.observe(storage))
+        (self.daemon.devices.silent_for(), self.daemon.serving.observe(storage))
     }
 
     /// Proposes a metadata command, provided that all hosts support it.
@@ -528,9 +466,9 @@ impl Host {
         self.guard_pools();
         self.membership.learn(view);
         if let Some(tls) = self.endpoint.tls() {
-            certificates::enforce(tls, self.identity(), view);
+            certificates::enforce(tls, &self.membership.identity, view);
         }
-        self.endpoint.set_peers(peer_count(view, self.identity()));
+        self.endpoint.set_peers(peer_count(view, &self.membership.identity));
         for node in view.nodes.values().filter(|node| node.state == NodeState::Removed) {
             self.membership.links.forget(node.id);
             self.server.cut(node.id);
@@ -563,21 +501,21 @@ impl Host {
         let unmet = known.unmet().borrow().clone();
         (report.unmet, report.missed_at) = (unmet.hosts.into_iter().collect(), unmet.missed_at);
         report.stale_copies = self.copies.stale();
-        report.links = self.links().monitor().report(self.member.env.now());
+        report.links = self.membership.links.monitor().report(self.member.env.now());
         report.clock_skew_millis = self.member.time().skew_millis(self.member.env.wall_millis());
-        self.devices.fill_report(&mut report);
+        self.daemon.devices.fill_report(&mut report);
         if volumes.is_none() {
-            self.telemetry.fill_report(&mut report);
+            self.daemon.telemetry.fill_report(&mut report);
         }
         report
     }
 
     /// Adds what belongs to the process and not to a node: its volumes, backups and memory.
     fn add_process_to(&self, report: &mut NodeReport, volumes: Option<&[xsan_types::VolumeId]>) {
-        self.serving.add_selected_to(report, volumes);
+        self.daemon.serving.add_selected_to(report, volumes);
         report.refused = self.refused.recent(self.member.env.now());
-        report.backups = self.scheduler.progress();
-        report.frozen_guests = self.scheduler.frozen_guests();
+        report.backups = self.daemon.scheduler.progress();
+        report.frozen_guests = self.daemon.scheduler.frozen_guests();
         report.lacks_io_uring = self.backend() == "threads";
         report.memory = Some(self.budget.status());
         report.workers = Some(self.member.env.workers().max(1));
@@ -590,7 +528,7 @@ impl Host {
             return Reports { nodes: [(self.node_id(), self.report_on(volumes).await)].into(), others: Vec::new() };
         };
         let mut reports = Reports { nodes: embedded.reports().await.into_iter().collect(), others: Vec::new() };
-        reports.nodes.values_mut().for_each(|report| self.telemetry.fill_report(report));
+        reports.nodes.values_mut().for_each(|report| self.daemon.telemetry.fill_report(report));
         reports.others.extend(reports.nodes.is_empty().then(NodeReport::default));
         if let Some(first) = reports.nodes.values_mut().chain(&mut reports.others).next() {
             self.add_process_to(first, volumes);
@@ -604,8 +542,14 @@ impl Host {
         let works = |device: &DeviceId| {
             view.devices.contains_key(device) && report.devices.iter().any(|it| it.id == *device && !it.failed)
         };
-        let disks =
-            self.devices.served().into_iter().filter(|(_, device)| works(device)).map(|(path, _)| path).collect();
+        let disks = self
+            .daemon
+            .devices
+            .served()
+            .into_iter()
+            .filter(|(_, device)| works(device))
+            .map(|(path, _)| path)
+            .collect();
         let (env, dir, settings) = (self.env().clone(), self.dir.clone(), self.settings.clone());
         let generation = self.endpoint.tls().map_or(0, |tls| tls.generation());
         let running = Running { env, dir, file, settings, view, node: self.node_id(), generation, disks };
@@ -613,28 +557,16 @@ impl Host {
     }
 
     /// The report of a node, which may be this one; `None` if it does not respond in time.
-    pub async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
+    async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
         if node == self.node_id() { Some(self.report().await) } else { self.member.report_of(node).await }
     }
 
     /// The metadata and the reports of all nodes.
     pub async fn facts(&self) -> Facts {
-        self.facts_on(None).await
+        self.collect_facts(None).await
     }
 
-    /// The facts about the volume that `select` finds, or about all.
-    async fn facts_on(&self, select: Option<SelectVolume<'_>>) -> Facts {
-        let facts = self.collect_facts(select, Cluster::catch_up(self).await).await;
-        // An election can outlast one attempt, and is no loss of quorum.
-        let is_electing =
-            !facts.metadata_answers && xsan_control::survival::assess(&facts, &Default::default()).quorum.holds;
-        if is_electing && (Cluster::catch_up(self).await || Cluster::catch_up(self).await) {
-            return self.collect_facts(select, true).await;
-        }
-        facts
-    }
-
-    async fn collect_facts(&self, select: Option<SelectVolume<'_>>, metadata_answers: bool) -> Facts {
+    async fn ask_nodes(&self, select: Option<SelectVolume<'_>>, metadata_answers: bool) -> Facts {
         let view = self.view();
         let view = select.map_or_else(|| Arc::clone(&view), |select| Arc::new(view.only(select(&view))));
         let request = &select.map(|_| PartialReport(view.volumes.keys().copied().collect()));
@@ -667,7 +599,7 @@ impl Leader for Host {
         &self.member.group
     }
     fn volumes(&self) -> &VolumeManager {
-        self.serving.volumes()
+        self.daemon.serving.volumes()
     }
     fn memory(&self) -> &LeaderState {
         &self.memory
@@ -680,9 +612,9 @@ impl Leader for Host {
             if self.embedded.is_some() {
                 return self.local_reports(None).await;
             }
-            // Also one that is called down: while a disk of it hangs, it may serve guests all the same.
-            let nodes = view.nodes.values().filter(|node| answers(node.state) || node.state == NodeState::Down);
-            let asked = nodes.map(|node| async { Some((node.id, self.report_of(node.id).await?)) });
+            let asked = leader::reporting(&view)
+                .into_iter()
+                .map(|node| async move { Some((node, self.report_of(node).await?)) });
             let nodes = futures::future::join_all(asked).await.into_iter().flatten().collect();
             Reports { nodes, others: Vec::new() }
         })
@@ -691,38 +623,13 @@ impl Leader for Host {
         Box::pin(self.report_of(node))
     }
     fn publish(&self, news: News) {
-        publisher(&self.member, &self.events)(news);
+        publisher(&self.member, &self.daemon.logs.events)(news);
     }
 }
 
 impl Cluster for Host {
-    fn scheduler(&self) -> Option<&Scheduler> {
-        Some(&self.scheduler)
-    }
-    fn serving(&self) -> Option<&Serving> {
-        Some(&self.serving)
-    }
-    fn shutdown_gate(&self) -> Option<&Gate> {
-        self.embedded.is_none().then_some(&self.shutdown)
-    }
     fn env(&self) -> &Env {
         &self.member.env
-    }
-    fn registry(&self) -> &Registry {
-        &self.registry
-    }
-    fn telemetry(&self) -> Option<&Telemetry> {
-        Some(&self.telemetry)
-    }
-    fn site(&self) -> Option<&Site> {
-        Some(self.replicator.site())
-    }
-
-    fn notifier(&self) -> Option<&Notifier> {
-        Some(&self.notifier)
-    }
-    fn conflict_queue(&self) -> Option<&tokio::sync::Mutex<()>> {
-        Some(&self.conflict_queue)
     }
     fn view(&self) -> Arc<MetaState> {
         self.member.group.view()
@@ -730,37 +637,39 @@ impl Cluster for Host {
     fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
         self.member.group.subscribe()
     }
-    fn audit(&self) -> Option<&Arc<AuditLog>> {
-        Some(&self.logs.audit)
-    }
     fn events(&self) -> &Events {
-        &self.events
+        &self.daemon.logs.events
     }
     fn local_reports(&self) -> BoxFuture<'_, Reports> {
         Box::pin(self.local_reports(None))
     }
-    fn facts(&self) -> BoxFuture<'_, Facts> {
-        Box::pin(self.facts())
-    }
-    fn facts_of<'a>(&'a self, select: SelectVolume<'a>) -> BoxFuture<'a, Facts> {
-        Box::pin(self.facts_on(Some(select)))
+    fn collect_facts<'a>(&'a self, select: Option<SelectVolume<'a>>) -> BoxFuture<'a, Facts> {
+        Box::pin(async move {
+            let facts = self.ask_nodes(select, self.catch_up().await).await;
+            // An election can outlast one attempt, and is no loss of quorum.
+            let is_electing =
+                !facts.metadata_answers && xsan_control::survival::assess(&facts, &Default::default()).quorum.holds;
+            if is_electing && (self.catch_up().await || self.catch_up().await) {
+                return self.ask_nodes(select, true).await;
+            }
+            facts
+        })
     }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
+        if let Some(embedded) = &self.embedded {
+            return Box::pin(std::future::ready(embedded.scrub(&self.view())));
+        }
         self.scrubber.hurry();
         Box::pin(self.membership.scrub_others())
     }
-    fn check_address(&self, name: String, place: raft_meta::ServiceAddress) -> Done<'_, ()> {
-        Box::pin(async move { self.serving.addresses().check(&name, place).await })
+    fn stop_node(&self, name: String, crash: bool) -> Done<'_, ()> {
+        Box::pin(self.stop_embedded(name, crash))
     }
-    fn add_device(&self, path: PathBuf, accepts_copy: bool) -> Done<'_, DeviceId> {
-        Box::pin(async move { self.devices.add(&path, accepts_copy).await })
+    fn start_node(&self, name: String) -> Done<'_, ()> {
+        Box::pin(self.start_embedded(name))
     }
-    fn join_token(&self, good_for: Duration, uses: u32) -> Done<'_, String> {
-        Box::pin(async move {
-            let Member { env, consensus, .. } = &self.member;
-            let (cluster, now_millis) = (self.identity().cluster, self.member.time().millis);
-            Ok(crate::join::new_token(env, &**consensus, cluster, now_millis, good_for, uses).await?.to_string())
-        })
+    fn daemon(&self) -> Result<&Daemon, ClusterError> {
+        Ok(&self.daemon)
     }
 }
 
@@ -777,11 +686,6 @@ fn node_member(
     let peers: Arc<dyn Peers> = Arc::new(Neighbours { own, storage, links: Arc::clone(links) });
     let consensus: Arc<dyn Consensus> = Arc::new(CopiedConsensus::new(env, own, &group, copies, &peers));
     Member { env: env.clone(), group, consensus, peers }
-}
-
-/// The handle of a daemon that runs all nodes. Their disks share a file system with its replica, so they hold no copies of it.
-fn embedding_member(env: &Env, group: RaftGroup, nodes: &Arc<EmbeddedNodes>) -> Member {
-    Member { env: env.clone(), consensus: Arc::new(group.clone()), group, peers: Arc::<EmbeddedNodes>::clone(nodes) }
 }
 
 /// The number of other nodes. A replica that has just joined is still empty, but the identity lists them.
@@ -813,7 +717,7 @@ async fn follow(host: Arc<Host>) {
         #[cfg(not(feature = "canary"))]
         let fences = true;
         if fences {
-            host.serving.fence(&view);
+            host.daemon.serving.fence(&view);
         }
         tokio::select! {
             biased;

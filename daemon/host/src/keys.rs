@@ -11,15 +11,9 @@ use xsan_types::DeviceId;
 /// The keys of a host's daemon.
 pub(crate) struct OfHost {
     /// The settings at the start.
-    settings: Settings,
-    file: Arc<SettingsFile>,
-    copies: Arc<Copies>,
-}
-
-impl OfHost {
-    pub(crate) fn new(settings: &Settings, file: &Arc<SettingsFile>, copies: &Arc<Copies>) -> Arc<Self> {
-        Arc::new(Self { settings: settings.clone(), file: Arc::clone(file), copies: Arc::clone(copies) })
-    }
+    pub settings: Settings,
+    pub file: Arc<SettingsFile>,
+    pub copies: Arc<Copies>,
 }
 
 impl KeyHost for OfHost {

@@ -35,5 +35,5 @@ pub mod settings;
 pub mod system_disk;
 mod telemetry;
 
-pub use dev::{DevCluster, DevOptions};
+pub use dev::DevOptions;
 pub use host::{Host, HostOptions};

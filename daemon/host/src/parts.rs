@@ -14,7 +14,7 @@ use xsan_cluster::connectivity::Resolver;
 use xsan_cluster::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
 use xsan_env::os_disk::Backend;
 use xsan_env::scratch::Scratch;
-use xsan_env::{BufPool, Disk, Env, Listener};
+use xsan_env::{Directory, Disk, Env, Listener};
 use xsan_node::Node;
 use xsan_serving::cold_tier::{BucketOpener, system_opener};
 use xsan_storage::devices::Disks;
@@ -86,8 +86,8 @@ pub struct Parts {
     pub settings: Settings,
     /// Its identity.
     pub identity: Identity,
-    /// I/O memory.
-    pub buffers: BufPool,
+    /// Holds its audit log and its events.
+    pub logs: Arc<dyn Directory>,
     /// Opens further disks.
     pub storage: Storage,
     /// This process's end of its connections.
@@ -126,7 +126,7 @@ impl Parts {
         let storage = Storage::start(env, options.backend, &buffers)?.with_budget(budget);
         let storage = storage.with_shared_writes(options.shares_writes);
         let storage = storage.with_progress_directory(Some(LazyDirectory::new(env, dir.join("backfill"))));
-        let endpoint = Endpoint::new(env, buffers.clone(), identity.cluster, identity.node)
+        let endpoint = Endpoint::new(env, buffers, identity.cluster, identity.node)
             .with_tls(identity.tls(env)?)
             .with_limits(Limits { connections_max: CONNECTIONS_MAX, ..Limits::default() });
         let names = Arc::new(LazyDirectory::new(env, dir.join("names")));
@@ -171,13 +171,12 @@ impl Parts {
             group.close().await;
             return Err(error);
         }
-        let dir = dir.to_owned();
         Ok(Self {
             lock,
-            dir,
+            dir: dir.to_owned(),
             settings,
             identity,
-            buffers,
+            logs: Arc::new(LazyDirectory::new(env, dir.join("log"))),
             storage,
             endpoint,
             links,
@@ -195,20 +194,21 @@ impl Parts {
     pub(crate) async fn without_node(
         env: &Env,
         dir: &Path,
+        lock: std::fs::File,
         settings: Settings,
         storage: Storage,
         group: RaftGroup,
     ) -> Result<Self, ClusterError> {
         let (cluster, buffers) = (group.view().cluster, storage.buffers().clone());
         let node = storage.open_node(cluster, NO_NODE).await?;
-        let endpoint = Endpoint::new(env, buffers.clone(), cluster, NO_NODE);
+        let endpoint = Endpoint::new(env, buffers, cluster, NO_NODE);
         let (authority, certificate, key, peers) = Default::default();
         Ok(Self {
-            lock: None,
+            lock: Some(lock),
             dir: dir.to_owned(),
             settings,
             identity: Identity { cluster, node: NO_NODE, authority, certificate, key, peers },
-            buffers,
+            logs: Arc::new(LazyDirectory::new(env, dir.join("log"))),
             storage,
             links: Links::new(endpoint.clone(), Arc::new(Tcp)),
             endpoint,

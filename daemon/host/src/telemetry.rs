@@ -16,6 +16,6 @@ impl Source for Host {
     fn open_devices(&self) -> Vec<Device> {
         let device = |(path, id)| Device { id, path, io: IoCounts::of_device(self.node(), id) };
         let embedded = self.embedded.iter().flat_map(|nodes| nodes.open_devices());
-        self.devices().served().into_iter().map(device).chain(embedded).collect()
+        self.daemon.devices.served().into_iter().map(device).chain(embedded).collect()
     }
 }

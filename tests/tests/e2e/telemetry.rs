@@ -6,16 +6,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use xsan_admin::Cluster;
+use xsan_admin::cluster::{Cluster, Daemon, SelectVolume};
 use xsan_admin::server::{Admin, serve};
 use xsan_api::client::Client;
 use xsan_api::{DiskHealth, DiskKind, Overview, Smart, SmartState, VolumeBackups};
 use xsan_cluster::report::Reports;
-use xsan_cluster::{Events, Facts};
+use xsan_cluster::{ClusterError, Done, Events, Facts};
 use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, OsRuntime, Registry};
-use xsan_host::{DevCluster, DevOptions};
+use xsan_env::{Env, OsRuntime};
+use xsan_host::{DevOptions, Host, dev};
 use xsan_tests::{Hosts, within};
 
 /// Predicts the failure of the disk that the node was created with.
@@ -113,16 +113,13 @@ async fn every_host_shows_the_history_and_a_failing_disk_is_replaced_as_advised(
 
 /// Counts how often the admin API asks all nodes.
 struct Counting {
-    cluster: DevCluster,
+    cluster: Arc<Host>,
     calls: AtomicU64,
 }
 
 impl Cluster for Counting {
     fn env(&self) -> &Env {
         self.cluster.env()
-    }
-    fn registry(&self) -> &Registry {
-        self.cluster.registry()
     }
     fn view(&self) -> Arc<MetaState> {
         self.cluster.view()
@@ -136,26 +133,30 @@ impl Cluster for Counting {
     fn local_reports(&self) -> BoxFuture<'_, Reports> {
         self.cluster.local_reports()
     }
-    fn facts(&self) -> BoxFuture<'_, Facts> {
+    fn collect_facts<'a>(&'a self, select: Option<SelectVolume<'a>>) -> BoxFuture<'a, Facts> {
         self.calls.fetch_add(1, Ordering::Relaxed);
-        Cluster::facts(&self.cluster)
+        self.cluster.collect_facts(select)
     }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
         self.cluster.scrub()
     }
-    fn serving(&self) -> Option<&xsan_serving::Serving> {
-        self.cluster.serving()
+    fn stop_node(&self, name: String, crash: bool) -> Done<'_, ()> {
+        self.cluster.stop_node(name, crash)
     }
-    fn telemetry(&self) -> Option<&xsan_telemetry::Telemetry> {
-        self.cluster.telemetry()
+    fn start_node(&self, name: String) -> Done<'_, ()> {
+        self.cluster.start_node(name)
+    }
+    fn daemon(&self) -> Result<&Daemon, ClusterError> {
+        self.cluster.daemon()
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_consoles_cause_the_fetches_of_one_and_see_their_own_changes() {
     let (env, unused) = (OsRuntime::current(), xsan_tests::Cluster::new(&[]));
-    let options = DevOptions { nodes: Some(3), device_bytes: Some(256 << 20), ..DevOptions::new(unused.dir()) };
-    let cluster = DevCluster::open(&env, options).await.expect("a cluster");
+    let options =
+        DevOptions { nodes: Some(3), device_bytes: Some(256 << 20), dir: unused.dir().into(), ..DevOptions::default() };
+    let cluster = dev::open(&env, options).await.expect("a cluster");
     let counting = Arc::new(Counting { cluster, calls: AtomicU64::new(0) });
     let socket = unused.dir().join("admin.sock");
     let listener = Listener::unix(&socket, &UnixOptions { mode: 0o600, group: None }).await.expect("a socket");

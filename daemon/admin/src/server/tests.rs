@@ -10,7 +10,7 @@ mod requests;
 mod tenants;
 
 use super::*;
-use crate::cluster::{Cluster, Done};
+use crate::cluster::{Cluster, Daemon, SelectVolume};
 use raft_meta::{Command, MetaError, MetaState, Outcome, ServiceAddress, Transaction};
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -19,9 +19,9 @@ use tokio::sync::watch;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{CreateApiToken, FORBIDDEN, Origin, UNAUTHENTICATED};
 use xsan_cluster::report::Reports;
-use xsan_cluster::{Events, Facts};
+use xsan_cluster::{Done, Events, Facts};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, OsRuntime, Registry};
+use xsan_env::{Env, OsRuntime};
 use xsan_types::ClusterId;
 
 /// The lowest role of each route and whether tenants may use it, written independently of the declarations.
@@ -30,7 +30,6 @@ const ROLES: [Role; 3] = [Role::Viewer, Role::Operator, Role::Admin];
 /// A host of an empty cluster.
 struct Host {
     env: Env,
-    registry: Registry,
     events: Events,
     replica: Mutex<Arc<MetaState>>,
     /// The newest metadata; `None`: there is no quorum.
@@ -47,8 +46,14 @@ impl Cluster for Host {
     fn env(&self) -> &Env {
         &self.env
     }
-    fn registry(&self) -> &Registry {
-        &self.registry
+    fn stop_node(&self, _: String, _: bool) -> Done<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+    fn start_node(&self, _: String) -> Done<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+    fn daemon(&self) -> Result<&Daemon, ClusterError> {
+        Err(ClusterError::Invalid("this process has only metadata".into()))
     }
     fn view(&self) -> Arc<MetaState> {
         Arc::clone(&self.replica.lock().expect("locked"))
@@ -62,8 +67,9 @@ impl Cluster for Host {
     fn local_reports(&self) -> BoxFuture<'_, Reports> {
         Box::pin(async { Reports::default() })
     }
-    fn facts(&self) -> BoxFuture<'_, Facts> {
-        let (view, nodes, dir) = (self.view(), Vec::new(), "/run/xsan".into());
+    fn collect_facts<'a>(&'a self, select: Option<SelectVolume<'a>>) -> BoxFuture<'a, Facts> {
+        let view = select.map_or_else(|| self.view(), |select| Arc::new(self.view().only(select(&self.view()))));
+        let (nodes, dir) = (Vec::new(), "/run/xsan".into());
         Box::pin(async { Facts { view, metadata_answers: true, nodes, unplaced: None, io_backend: "threads", dir } })
     }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
@@ -123,10 +129,9 @@ impl Host {
         state.apply(&Command::RaiseVersion { version: raft_meta::format::FEATURE_VERSION_MIN }).expect("raised");
         let state = Arc::new(state);
         let (replica, quorum) = (Mutex::new(Arc::clone(&state)), Mutex::new(Some(state)));
-        let (env, registry, events) = (OsRuntime::current(), Registry::new(), Events::default());
+        let (env, events) = (OsRuntime::current(), Events::default());
         let host = Arc::new(Self {
             env,
-            registry,
             events,
             replica,
             quorum,

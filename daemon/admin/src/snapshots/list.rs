@@ -69,7 +69,7 @@ pub(super) async fn of_volume(
     let volume = find_volume(&view, &name)?;
     // The list is correct without these sizes if the owner is offline. Computing them may take the volume over.
     let has_sizes = caller.role > Role::Viewer && view.snapshots_of(volume.id).next().is_some();
-    let held = if has_sizes { admin.cluster.held(name).await.ok() } else { None };
+    let held = async { admin.cluster.serving().filter(|_| has_sizes)?.snapshot_space(&name).await.ok() }.await;
     Ok(Json(select(&query, &page, &caller, infos(&view, volume, held.as_ref()))))
 }
 

@@ -211,7 +211,7 @@ pub async fn roll_back(cluster: &dyn Cluster, which: &Which) -> Result<String, C
     let now = cluster.view();
     // A guest may come before the volume is taken from all: what it writes is not in this one.
     let (kept, _) = now.snapshot_named(volume, &before).ok_or(MetaError::NoSnapshot)?;
-    cluster.roll_back(which.volume.clone(), pin, record.size, kept).await?;
+    Box::pin(cluster.daemon()?.serving.roll_back(&which.volume, pin, record.size, kept)).await?;
     Ok(before)
 }
 

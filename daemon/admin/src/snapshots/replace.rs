@@ -32,9 +32,7 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
     let view = cluster.view();
     let (old, snapshot) = which.find(&view)?;
     let (pin, _) = view.snapshot_named(old, snapshot.as_str()).ok_or_else(|| which.unknown())?;
-    if let Some(volumes) = cluster.volume_manager() {
-        volumes.read_snapshot(old, snapshot.as_str()).await?;
-    }
+    cluster.daemon()?.serving.volumes().read_snapshot(old, snapshot.as_str()).await?;
     let (name, pin) = (clone_name(which), PinId { volume: old, root: pin.segment.number });
     if !view.volume_named(&name).is_some_and(|known| view.clones_of(pin).any(|clone| clone == known.id)) {
         make_clone(cluster, which, &name).await?;

@@ -14,8 +14,6 @@ use xsan_storage::Storage;
 use xsan_types::{ClusterId, DeviceId, NodeId};
 use xsan_wire::node::{DeviceStatus, NodeApi};
 
-const INDEX: &str = "index";
-
 /// Opens or creates a metadata group of one voter. The single log of an earlier release becomes such a group.
 pub(super) async fn open_metadata(env: &Env, dir: &Path) -> Result<RaftGroup, ClusterError> {
     let files: Arc<dyn Directory> = Arc::new(meta_directory(env, dir).await?);
@@ -77,15 +75,15 @@ pub(super) async fn create_device(
     node: &EmbeddedNode,
     bytes: u64,
 ) -> Result<(), ClusterError> {
-    let dir = node.dir().to_owned();
+    let dir = node.dir.clone();
     let created = env.blocking(move || std::fs::create_dir_all(&dir)).await;
-    created.map_err(ClusterError::io(format!("cannot create {}", node.dir().display())))?;
+    created.map_err(ClusterError::io(format!("cannot create {}", node.dir.display())))?;
     let disk = storage.open_disk(&node.device_file(), Some(bytes)).await?;
     storage.format(&disk, DeviceIdentity { cluster, node: node.id, device: DeviceId(env.random_u128()) }).await?;
     // The node's previous device may have left its index.
-    let index = node.dir().join(INDEX);
+    let index = node.index();
     let removed = env.blocking(move || if index.exists() { std::fs::remove_dir_all(index) } else { Ok(()) }).await;
-    removed.map_err(ClusterError::io(format!("cannot remove the old index in {}", node.dir().display())))
+    removed.map_err(ClusterError::io(format!("cannot remove the old index in {}", node.dir.display())))
 }
 
 /// Extends the device file of a node to `bytes`, if it is shorter.
@@ -99,21 +97,5 @@ pub(super) async fn grow_device(env: &Env, node: &EmbeddedNode, bytes: u64) -> R
         }
         Ok(())
     };
-    env.blocking(grow).await.map_err(ClusterError::io(format!("cannot enlarge the device in {}", node.dir().display())))
-}
-
-/// Opens the storage of a node, as a new incarnation.
-pub(super) async fn open_node(
-    storage: &Storage,
-    view: &MetaState,
-    node: &EmbeddedNode,
-) -> Result<(Arc<Node>, DeviceStatus), ClusterError> {
-    let name = view.node(node.id).map_or_else(|| node.id.to_string(), |node| node.name.to_string());
-    let failed = |reason: String| ClusterError::Node { node: name.clone(), reason };
-    let disk = storage.open_disk(&node.device_file(), None).await?;
-    let opened = storage.open_node(view.cluster, node.id).await?;
-    storage.add_device(&opened, &name, &(disk, node.dir().join(INDEX))).await?;
-    let statuses = opened.devices().await.map_err(|error| failed(error.to_string()))?;
-    let status = statuses.into_iter().next().ok_or_else(|| failed("the node has no device".into()))?;
-    Ok((opened, status))
+    env.blocking(grow).await.map_err(ClusterError::io(format!("cannot enlarge the device in {}", node.dir.display())))
 }

@@ -30,11 +30,11 @@ pub(super) fn add_handlers(handlers: &mut Handlers, host: &Arc<Weak<Host>>) {
     handlers.on_message(Operation::Problems, move |_, problems| {
         recorder.upgrade().inspect(|host| host.record_problems(&problems));
     });
-    handlers.on(host, |host, _, request| async move { Some(host.upgrade()?.notifier.deliver(request).await) });
+    handlers.on(host, |host, _, request| async move { Some(host.upgrade()?.daemon.notifier.deliver(request).await) });
     let learner = Weak::clone(host);
     handlers.on_message(Operation::Notified, move |_, notified| {
         if let Some(host) = learner.upgrade() {
-            host.notifier.learn(notified);
+            host.daemon.notifier.learn(notified);
         }
     });
 }
@@ -45,7 +45,7 @@ impl Host {
         let (env, status, mut last) = (self.env(), self.group().status(), None);
         loop {
             let interval = problem_check_interval(&self.view());
-            let delay = self.notifier.shortest_delay();
+            let delay = self.daemon.notifier.shortest_delay();
             env.sleep(delay.map_or(interval, |delay| interval.min(delay).min(NOTIFYING_CHECK_EVERY))).await;
             let (leads, notifies) = (self.member.leads(), delay.is_some());
             let patience = 2 * QUIET_CHECK_EVERY + MISSED_CHECKS_MAX * interval;
@@ -61,7 +61,7 @@ impl Host {
             }
             last = Some((env.now(), state));
             let (checked, has_quorum) = xsan_admin::status::check(&*self).await;
-            self.notifier.observe(&checked, has_quorum);
+            self.daemon.notifier.observe(&checked, has_quorum);
             let problems = CurrentProblems::of(&checked.problems);
             if self.member.leads() {
                 self.member.broadcast(Operation::Problems, &problems);
@@ -72,6 +72,9 @@ impl Host {
 
     fn record_problems(&self, problems: &CurrentProblems) {
         *self.problems_recorded_at.lock() = self.env().now();
-        self.events.record(self.env().wall_millis(), self.events.inspect(|log| problems.missing_from(log)));
+        self.daemon
+            .logs
+            .events
+            .record(self.env().wall_millis(), self.daemon.logs.events.inspect(|log| problems.missing_from(log)));
     }
 }

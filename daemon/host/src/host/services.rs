@@ -7,6 +7,7 @@ use crate::membership::{Membership, Scrub};
 use crate::recover::fence::FenceService;
 use raft_meta::NodeState;
 use std::sync::{Arc, Weak};
+use xsan_admin::cluster::Daemon;
 use xsan_admin::disks::{AddDisk, ScanDisks};
 use xsan_cluster::Member;
 use xsan_cluster::budget::SpaceBudget;
@@ -39,22 +40,23 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on(&host, |host, _, CopyBarrier(position)| async move {
         Some(host.upgrade()?.copies.any_holds(position).await)
     });
-    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.serve(request).await });
-    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.find_guest(request).await });
-    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.list_guests(request).await });
-    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.snapshot_guest(request).await });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.serve(request).await });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.find_guest(request).await });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.list_guests(request).await });
+    handlers
+        .on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.snapshot_guest(request).await });
     handlers.on(&host, |host, _, request: xsan_telemetry::IoHistory| async move {
-        Some(host.upgrade()?.telemetry.serve(&request))
+        Some(host.upgrade()?.daemon.telemetry.serve(&request))
     });
-    handlers.on(&host, |host, _, request| async move { host.upgrade()?.logs.audit.serve(request).await });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.logs.audit.serve(request).await });
     handlers.on(&host, |host, _, request: xsan_telemetry::ObjectHistory| async move {
-        Some(host.upgrade()?.telemetry.serve_object(&request))
+        Some(host.upgrade()?.daemon.telemetry.serve_object(&request))
     });
     handlers.on(&host, |host, _, request: ScanDisks| async move { Some(request.serve(&*host.upgrade()?).await) });
     handlers.on(&host, |host, _, request: AddDisk| async move { request.serve(host.upgrade()?).await });
     handlers.on(serving, |serving, _, request: Departure| async move { request.serve(&serving).await });
     handlers.on(&host, |host, _, request: Shutdown| async move {
-        host.upgrade().map(|host| host.shutdown.serve(host.env().now(), request))
+        host.upgrade().map(|host| host.daemon.shutdown.serve(host.env().now(), request))
     });
     handlers.on(&host, |host, _, Scrub| async move {
         host.upgrade()?.scrubber.hurry();
@@ -68,30 +70,29 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on_message(Operation::Reclaim, move |_, reclaim| volumes.reclaim(reclaim));
     problems::add_handlers(&mut handlers, &host);
     handlers.on_message(Operation::News, move |_, news: News| {
-        host.upgrade().inspect(|host| host.events.add(host.env().wall_millis(), news));
+        host.upgrade().inspect(|host| host.daemon.logs.events.add(host.env().wall_millis(), news));
     });
     handlers
 }
 
-pub(super) fn admitter(host: &Weak<Host>, member: &Member, devices: &Arc<Devices>) -> Admitter {
+pub(super) fn admitter(host: &Weak<Host>, daemon: &Daemon) -> Admitter {
     let host = Weak::clone(host);
     let facts = move || -> BoxFuture<'static, Option<Facts>> {
         let host = host.upgrade();
         Box::pin(async move { Some(host?.facts().await) })
     };
-    Admitter { member: member.clone(), devices: Arc::clone(devices), facts: Arc::new(facts) }
+    Admitter { member: daemon.serving.member().clone(), devices: Arc::clone(&daemon.devices), facts: Arc::new(facts) }
 }
 
 pub(super) fn services(
     host: &Weak<Host>,
     membership: &Arc<Membership>,
-    serving: &Arc<Serving>,
-    devices: &Arc<Devices>,
+    daemon: &Daemon,
     prober: &Arc<LinkProber>,
     storage: Arc<dyn NodeApi>,
 ) -> Services {
     let consensus = Arc::clone(&membership.member.consensus);
-    let join = FenceService { consensus: Arc::clone(&consensus), others: admitter(host, &membership.member, devices) };
+    let join = FenceService { consensus: Arc::clone(&consensus), others: admitter(host, daemon) };
     // A node that this replica has not heard of yet has a certificate all the same.
     let admission =
         move |node: NodeId| consensus.view().nodes.get(&node).is_none_or(|node| node.state != NodeState::Removed);
@@ -101,7 +102,8 @@ pub(super) fn services(
         .with_node(storage)
         .with(ServiceId::META, Arc::new(MetaService(Arc::clone(&membership.links))))
         .with(ServiceId::PROBE, Arc::<LinkProber>::clone(prober))
-        .with(ServiceId::MEMBERSHIP, Arc::new(handlers(host, membership, serving)))
+        .with(ServiceId::MEMBERSHIP, Arc::new(handlers(host, membership, &daemon.serving)))
         .with_join(Arc::new(join))
+        .with_sites(daemon.replicator.clone())
         .with_admission(Arc::new(admission))
 }

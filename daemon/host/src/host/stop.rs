@@ -17,14 +17,14 @@ const HAND_OVER_FOR: Duration = Duration::from_secs(30);
 impl Host {
     /// Orders this daemon to stop in a shutdown of the cluster, and paces [`Host::close`] then.
     pub fn shutdown(&self) -> &Gate {
-        &self.shutdown
+        &self.daemon.shutdown
     }
 
     /// Stops a daemon that has served nothing.
     pub(super) async fn abandon_start(&self) {
         abort_all(&self.tasks);
         self.follower.end();
-        self.devices.stop_probes();
+        self.daemon.devices.stop_probes();
         self.server.stop(STOP_FOR).await;
         self.node.close().await;
         self.member.group.close().await;
@@ -32,7 +32,7 @@ impl Host {
 
     /// Hands the volumes over, notifies the leader, and stops.
     pub async fn close(&self) {
-        let (env, gate) = (self.env(), &self.shutdown);
+        let (env, gate) = (self.env(), &self.daemon.shutdown);
         let time_for_volumes = gate.time_for(Step::Volumes, env.now());
         let is_alone = time_for_volumes.is_none();
         self.close_volumes(time_for_volumes).await;
@@ -40,8 +40,8 @@ impl Host {
         if let Some(embedded) = &self.embedded {
             embedded.close().await;
         }
-        self.logs.close().await;
-        self.devices.stamp_at_stop().await;
+        self.daemon.logs.close().await;
+        self.daemon.devices.stamp_at_stop().await;
         if is_alone {
             self.membership.transfer_leadership().await;
         }
@@ -49,12 +49,12 @@ impl Host {
         gate.pass(env, Step::Metadata).await;
         if is_alone {
             // To the new leader.
-            self.membership.send_heartbeat(self.disk_silent_for(), true);
+            self.membership.send_heartbeat(self.daemon.devices.silent_for(), true);
         }
         abort_all(&self.tasks);
         self.follower.end();
         self.scrubber.save().await;
-        self.devices.stop_probes();
+        self.daemon.devices.stop_probes();
         if is_alone {
             self.server.stop(STOP_FOR).await;
         }
@@ -79,10 +79,10 @@ impl Host {
             if limit.is_none() {
                 let devices = self.node.device_ids().into_iter();
                 let devices = devices.filter_map(|id| Some((id, self.node.incarnation_of(id)?))).collect();
-                env.timeout(HAND_OVER_FOR, departure::announce_stop(&self.serving, devices)).await;
+                env.timeout(HAND_OVER_FOR, departure::announce_stop(&self.daemon.serving, devices)).await;
             }
         };
-        let mut closed = std::pin::pin!(futures::future::join(self.serving.close(), departure));
+        let mut closed = std::pin::pin!(futures::future::join(self.daemon.serving.close(), departure));
         if env.timeout(limit.unwrap_or(HAND_OVER_FOR), &mut closed).await.is_none() {
             self.volumes().abandon_handovers();
             closed.await;

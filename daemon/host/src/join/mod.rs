@@ -27,7 +27,7 @@ use new_disks::NewDisks;
 use raft_meta::raft::format::{RAFT_SNAPSHOT_FILE, decode_raft_snapshot};
 use raft_meta::{
     Authority, Candidacy, Command, Consensus, GroupOptions, MetaState, Name, Outcome, RaftGroup, RaftTransport,
-    ReplicaId, TokenRecord,
+    ReplicaId,
 };
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -120,7 +120,7 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
         return Err(ClusterError::Invalid("the metadata returned an unexpected result".into()));
     };
     assert_eq!(admitted, node, "the first node of a cluster");
-    let token = new_token(env, &group, cluster, env.wall_millis(), TOKEN_FOR, uses).await?;
+    let token = xsan_admin::nodes::new_token(env, &group, env.wall_millis(), TOKEN_FOR, uses).await?;
     group.close().await;
     let identity = Identity {
         cluster,
@@ -140,29 +140,6 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
 fn earlier_cluster(dir: &Path) -> Option<ClusterId> {
     let snapshot = std::fs::read(dir.join("meta").join(RAFT_SNAPSHOT_FILE)).ok()?;
     Some(decode_raft_snapshot(&snapshot).ok()?.state.cluster)
-}
-
-/// Creates a token that is valid from `now_millis`.
-pub(crate) async fn new_token(
-    env: &Env,
-    consensus: &dyn Consensus,
-    cluster: ClusterId,
-    now_millis: u64,
-    good_for: Duration,
-    uses: u32,
-) -> Result<JoinToken, ClusterError> {
-    let view = consensus.view();
-    let Some(authority) = &view.hosts.authority else {
-        return Err(ClusterError::Invalid(
-            "hosts cannot join a development cluster that runs in a single process".into(),
-        ));
-    };
-    let token =
-        JoinToken::new(cluster, &authority.certificate, view.new_token_number(env.random())).map_err(refused)?;
-    let expires_millis = now_millis.saturating_add(u64::try_from(good_for.as_millis()).unwrap_or(u64::MAX));
-    let record = TokenRecord { secret_hash: token.secret_hash(), expires_millis, uses_left: uses };
-    consensus.propose(Command::AddToken { number: token.number(), token: record, now_millis }).await?;
-    Ok(token)
 }
 
 async fn begin(env: &Env, place: &Place) -> Result<std::fs::File, ClusterError> {

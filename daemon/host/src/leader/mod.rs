@@ -66,7 +66,7 @@ pub trait Leader: Send + Sync + 'static {
 }
 
 /// The nodes that may respond. One that is marked down may still serve guests.
-fn reporting(view: &MetaState) -> Vec<NodeId> {
+pub(crate) fn reporting(view: &MetaState) -> Vec<NodeId> {
     view.nodes
         .values()
         .filter(|node| answers(node.state) || node.state == NodeState::Down)

@@ -9,7 +9,7 @@ use std::future::ready;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use xsan_admin::Cluster;
+use xsan_admin::cluster::{Cluster, Daemon, SelectVolume};
 use xsan_admin::server::{Admin, Connections};
 use xsan_api::Unreadable;
 use xsan_cluster::Done as Doing;
@@ -107,7 +107,6 @@ pub(super) static STATE: LazyLock<MetaState> = LazyLock::new(|| {
 
 struct Paper {
     env: Env,
-    registry: Registry,
     events: Events,
     state: Mutex<MetaState>,
 }
@@ -133,8 +132,8 @@ impl Cluster for Paper {
     fn env(&self) -> &Env {
         &self.env
     }
-    fn registry(&self) -> &Registry {
-        &self.registry
+    fn daemon(&self) -> Result<&Daemon, ClusterError> {
+        Err(ClusterError::Invalid("this process has only metadata".into()))
     }
     fn view(&self) -> Arc<MetaState> {
         Arc::new(self.state.lock().clone())
@@ -160,8 +159,8 @@ impl Cluster for Paper {
     fn local_reports(&self) -> BoxFuture<'_, Reports> {
         now(Reports::default())
     }
-    fn facts(&self) -> BoxFuture<'_, Facts> {
-        let view = self.view();
+    fn collect_facts<'a>(&'a self, select: Option<SelectVolume<'a>>) -> BoxFuture<'a, Facts> {
+        let view = select.map_or_else(|| self.view(), |select| Arc::new(self.view().only(select(&self.view()))));
         let facts = |node: &raft_meta::Node| NodeFacts {
             id: node.id,
             state: node.state,
@@ -176,19 +175,6 @@ impl Cluster for Paper {
         let dir = PathBuf::from("/run/xsan");
         now(Facts { metadata_answers: true, nodes, unplaced: None, io_backend: "threads", dir, view })
     }
-    fn resize(&self, name: String, size: u64) -> Doing<'_, ()> {
-        now(self.volume(&name).and_then(|volume| self.register(volume, RegisterChange::Resize(size))))
-    }
-    fn unreadable(&self, name: String, from: u64) -> Doing<'_, Unreadable> {
-        now(self.volume(&name).map(|_| Unreadable { end: from, ..Unreadable::default() }))
-    }
-    fn lost(&self, name: String) -> Doing<'_, KnownLoss> {
-        now(self.volume(&name).map(|_| KnownLoss {
-            ranges: std::iter::once(0..4096).collect(),
-            unsure: 1,
-            is_index_lost: false,
-        }))
-    }
     fn pin(&self, names: Vec<String>) -> Doing<'_, Vec<PinId>> {
         let pin = |name: &String| {
             let volume = self.volume(name)?;
@@ -199,53 +185,23 @@ impl Cluster for Paper {
         };
         now(names.iter().map(pin).collect())
     }
-    fn held(&self, name: String) -> Doing<'_, BTreeMap<u64, u64>> {
-        now(self.volume(&name).map(|_| BTreeMap::new()))
-    }
-    fn roll_back(&self, name: String, checkpoint: CheckpointRef, size: u64, _: CheckpointRef) -> Doing<'_, ()> {
-        let change = RegisterChange::RollBack { checkpoint, size };
-        now(self.volume(&name).and_then(|volume| self.register(volume, change)))
-    }
-    fn mark_bucket(&self, place: String, _: bool) -> Doing<'_, ()> {
-        let why = "nobody is there".to_owned();
-        now(if place.starts_with("s3://") { Ok(()) } else { Err(ClusterError::NoBucket { place, why }) })
-    }
-    fn reconnect_clients(&self, name: String) -> Doing<'_, ()> {
-        self.attach(name)
-    }
     fn vacate(&self, _: VolumeId, _: bool) -> Doing<'_, ()> {
         now(Ok(()))
     }
     fn retire(&self, volume: VolumeId) -> Doing<'_, ()> {
         now(self.register(volume, RegisterChange::Retire))
     }
-    fn close_trashed(&self, _: VolumeId) -> BoxFuture<'_, ()> {
-        now(())
-    }
-    fn renamed(&self, _: VolumeId, _: &str) {}
     fn stop_node(&self, name: String, _: bool) -> Doing<'_, ()> {
         now(self.view().node_named(&name).map(drop).ok_or(ClusterError::NoNode(name)))
     }
     fn start_node(&self, name: String) -> Doing<'_, ()> {
         self.stop_node(name, false)
     }
-    fn attach(&self, name: String) -> Doing<'_, ()> {
-        now(self.volume(&name).map(drop))
-    }
-    fn stand_by(&self, name: String) -> Doing<'_, ()> {
-        self.attach(name)
-    }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }
     fn check_address(&self, _: String, _: ServiceAddress) -> Doing<'_, ()> {
         now(Ok(()))
-    }
-    fn add_device(&self, _: PathBuf, _: bool) -> Doing<'_, DeviceId> {
-        now(Ok(DeviceId(0x99)))
-    }
-    fn join_token(&self, _: Duration, _: u32) -> Doing<'_, String> {
-        now(Ok("xsan1-".to_owned()))
     }
 }
 
@@ -262,7 +218,7 @@ impl Paper {
 
 pub(super) fn admin(env: &Env, state: &MetaState) -> Admin {
     let state = Mutex::new(state.clone());
-    let cluster = Paper { env: env.clone(), registry: Registry::new(), events: Events::default(), state };
+    let cluster = Paper { env: env.clone(), events: Events::default(), state };
     Admin { cluster: Arc::new(cluster), nbd: Arc::default() }
 }
 

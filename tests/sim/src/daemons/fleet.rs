@@ -486,8 +486,8 @@ impl Fleet {
             backups::start(&daemon, self);
         }
         if let Some(daemon) = machine.daemon() {
-            let notifier = xsan_admin::Cluster::notifier(&*daemon.host);
-            notifier.inspect(|notifier| notifier.set_transport(Arc::<Inbox>::clone(&self.inbox)));
+            let notifier = &xsan_admin::Cluster::daemon(&*daemon.host).expect("a host has one").notifier;
+            notifier.set_transport(Arc::<Inbox>::clone(&self.inbox));
             let admin = xsan_admin::server::Admin { cluster: daemon.host.clone(), nbd: Arc::default() };
             drop(daemon.env.spawn("jobs", xsan_admin::worker::run(admin)));
         }

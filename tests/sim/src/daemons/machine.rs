@@ -22,11 +22,11 @@ use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Directory, Disk, Env, Stream};
 use xsan_gateway::client::{Client, Connect};
 use xsan_gateway::{Limits, Peer, Server, Tls, Transport};
-use xsan_host::Host;
 use xsan_host::join::identity::Identity;
 use xsan_host::join::{Admission, BroughtDisk};
 use xsan_host::parts::{Parts, prepare_repair};
 use xsan_host::settings::Settings;
+use xsan_host::{Host, HostOptions};
 use xsan_node::{DeviceHandle, DeviceIdentity, DiskLabel, Node, NodeConfig};
 use xsan_storage::devices::Disks;
 use xsan_storage::disks::{DiskDriver, Storage};
@@ -371,11 +371,11 @@ impl Machine {
         let bucket = Arc::clone(&self.bucket);
         let parts = Parts {
             lock: None,
+            logs: Arc::new(MemoryDirectory::new()),
             dir,
             settings: self.settings(),
             identity,
             storage: storage.with_budget(budget).with_progress_directory(progress),
-            buffers: buffers.clone(),
             endpoint,
             links,
             group,
@@ -391,7 +391,10 @@ impl Machine {
         let scaled =
             shape.room.map_or(usize::MAX, |_| 2 * shape.tuning.index.step_bytes as usize).min(PAGE_CACHE_BYTES);
         let page_cache_bytes = if is_modelled { usize::MAX } else { scaled };
-        let host = Host::run(&env, parts, page_cache_bytes, shape.tuning).map_err(|error| error.to_string())?;
+        let host =
+            Host::run(&env, parts, HostOptions { page_cache_bytes, tuning: shape.tuning, ..HostOptions::default() })
+                .await
+                .map_err(|error| error.to_string())?;
         let exports = Arc::clone(host.serving()) as _;
         let gateway = Server::new(env.clone(), buffers, exports, Limits::default());
         host.set_gateway(gateway.clone());

@@ -66,8 +66,14 @@ impl Cluster for Racing {
     fn env(&self) -> &Env {
         self.0.env()
     }
-    fn registry(&self) -> &Registry {
-        self.0.registry()
+    fn stop_node(&self, _: String, _: bool) -> Done<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+    fn start_node(&self, _: String) -> Done<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+    fn daemon(&self) -> Result<&Daemon, ClusterError> {
+        Err(ClusterError::Invalid("this process has only metadata".into()))
     }
     fn view(&self) -> Arc<MetaState> {
         self.0.view()
@@ -81,8 +87,8 @@ impl Cluster for Racing {
     fn local_reports(&self) -> BoxFuture<'_, Reports> {
         self.0.local_reports()
     }
-    fn facts(&self) -> BoxFuture<'_, Facts> {
-        self.0.facts()
+    fn collect_facts<'a>(&'a self, select: Option<SelectVolume<'a>>) -> BoxFuture<'a, Facts> {
+        self.0.collect_facts(select)
     }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
         self.0.scrub()

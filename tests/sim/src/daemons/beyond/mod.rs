@@ -234,7 +234,7 @@ impl Beyond {
     async fn unreadable(&self, volume: &Tracked) -> Option<Unreadable> {
         let (host, mut lost) = (self.fleet.any()?.host, Unreadable::default());
         while lost.end < workload::VOLUME_BYTES {
-            lost.append(host.unreadable(volume.name.clone(), lost.end).await.ok()?);
+            lost.append(host.serving().unreadable(&volume.name, lost.end).await.ok()?);
         }
         Some(lost)
     }
