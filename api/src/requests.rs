@@ -18,7 +18,7 @@ pub struct PauseJob {
 pub struct ScrubStarted {
     /// The names of the nodes that did not start one.
     pub silent: Vec<String>,
-    /// Its job; absent below feature version 24, and without quorum.
+    /// Its job; absent without quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<crate::JobInfo>,
 }
@@ -43,8 +43,7 @@ pub struct CreatePool {
     /// What happens to writes during an outage if there is no space for their redundancy; `None`: they are allowed.
     #[schemars(with = "Option<crate::schema::UnprotectedWrites>")]
     pub unprotected_writes: Option<UnprotectedWrites>,
-    /// How long a node or disk may be offline before its data is rebuilt. 0: no automatic rebuild; `None`: 600, if all hosts support
-    /// it.
+    /// How long a node or disk may be offline before its data is rebuilt. 0: no automatic rebuild; `None`: 600.
     pub rebuild_after_seconds: Option<u32>,
     /// Encrypt all its volumes.
     #[serde(default)]
@@ -128,7 +127,6 @@ pub struct CreateVolume {
     /// The limit on its live data; `None`: no limit.
     pub quota_bytes: Option<u64>,
     /// The space to reserve, as a percentage of its size, up to 400; `None`: as its policy says.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space_reservation_percent: Option<u64>,
     /// Its policy; `None`: that of its pool.
     pub policy: Option<String>,
@@ -138,7 +136,6 @@ pub struct CreateVolume {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypt: bool,
     /// The volume that it will be a copy of.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_of: Option<crate::Original>,
     /// Its labels and its description.
     #[serde(flatten)]
@@ -232,7 +229,6 @@ pub struct DrainNode {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AddDevice {
     /// The node that has the disk. By default it is the one that receives the request.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// Its path on that host.
     pub path: std::path::PathBuf,

@@ -11,7 +11,6 @@ mod classes;
 mod clients;
 pub mod cluster;
 mod commit;
-mod creation;
 mod devices;
 pub mod disks;
 mod give_up;

@@ -1,7 +1,7 @@
 //! Storage policies and IOPS reservations (docs/design/scheduling.md).
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, found, invalid};
-use super::{creation, options, redundancy};
+use super::{options, redundancy};
 use crate::pages::Page;
 use crate::paths::Path;
 use axum::Json;
@@ -106,7 +106,7 @@ async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Polic
     let new = Creation { name, object: NewObject::Policy(terms), options: changes };
     let response = named(&crate::commit::preview(&view, &new.clone().into())?, &request.name)?;
     detached(admin.clone(), async move {
-        creation::create_with(&*admin.cluster, &new, raft_meta::Transaction::default(), &response.0).await?;
+        crate::commit::commit(&*admin.cluster, new, &response.0).await?;
         Ok(response)
     })
     .await

@@ -1,7 +1,7 @@
 //! Creating, changing and deleting pools.
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_pool, invalid, unavailable};
-use super::{classes, creation, options, reserve};
+use super::{classes, options, reserve};
 use crate::cluster::Cluster;
 use crate::commit::{commit, preview};
 use crate::paths::Path;
@@ -141,7 +141,7 @@ async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<()
             let response = preview(&cluster.view(), &pool.clone().into())
                 .and_then(|after| summary(&after, pool.name.as_str()))
                 .ok();
-            creation::create_with(cluster, pool, raft_meta::Transaction::default(), &response).await
+            commit(cluster, pool.clone(), &response).await
         };
         let error = match created.await {
             Err(error) if missing_domains(&error).is_some_and(|missing| missing <= joining.len()) => error,

@@ -1,9 +1,9 @@
 //! What every new volume gets, whether it is empty, a clone or restored: its pool, policy, labels and default grants.
 
 use crate::cluster::Cluster;
-use crate::commit::{prepare, preview};
+use crate::commit::{commit, prepare, preview};
 use crate::handler::{find_policy, find_volume};
-use crate::{creation, jobs, labels, objects, pools, tenants};
+use crate::{jobs, labels, objects, pools, tenants};
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::options::Target;
 use raft_meta::{
@@ -190,7 +190,8 @@ impl NewVolume {
 
     pub async fn create(&self, cluster: &dyn Cluster) -> Result<VolumeSummary, ClusterError> {
         let (summary, records) = self.plan(&cluster.view())?;
-        match creation::create_with(cluster, &self.creation, records, &summary).await {
+        let steps: [Command; 2] = [self.creation.clone().into(), records.into()];
+        match commit(cluster, Batch::from_iter(steps), &summary).await {
             Ok(Outcome::Volume(id)) => Ok(VolumeSummary { id: id.0, ..summary }),
             Ok(_) => Ok(summary),
             // A concurrent request came first.

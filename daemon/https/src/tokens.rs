@@ -47,11 +47,9 @@ fn tenant_of(view: &MetaState, name: &str) -> Result<Option<String>, ClusterErro
     Ok(view.record(None, name)?.map(|TokenTenant(tenant)| tenant))
 }
 
-/// Without a tenant, the transaction does not name the table, which older hosts lack.
 fn set_tenant(view: &MetaState, transaction: &mut Transaction, name: &str, tenant: Option<&String>) {
     match tenant {
         Some(tenant) => transaction.put(view, None, name, &TokenTenant(tenant.clone())),
-        None if matches!(tenant_of(view, name), Ok(None)) => {}
         None => transaction.delete::<TokenTenant>(view, None, name),
     }
 }

@@ -1,7 +1,7 @@
 //! Gives grants to the TCP clients that release 0.3.0 and older served without one (docs/design/security.md#upgrades).
 
 use super::{Client, Grant, Grantee, Grants, SINGLE, address_of};
-use raft_meta::format::{DEFAULTS_SINCE, RECORDS_SINCE};
+use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::{ClientId, Consensus, MetaState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -84,7 +84,7 @@ pub(crate) fn inherited(view: &MetaState, volume: VolumeId) -> Option<Grants> {
 /// Stores inherited grants, so that they outlast the attachments. While older hosts may run, a host does so only for the
 /// volumes of its own clients: a stranger who looks in at an older host must not get a grant.
 pub(crate) fn step(view: &MetaState, own: Option<NodeId>, changes: &mut Transaction) {
-    if view.version() < RECORDS_SINCE || is_finished(view) {
+    if is_finished(view) {
         return;
     }
     let is_last = view.version() >= DEFAULTS_SINCE;

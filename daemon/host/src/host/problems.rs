@@ -15,8 +15,8 @@ const PAUSE_PER_VOLUME: Duration = Duration::from_millis(5);
 const NOTIFYING_CHECK_EVERY: Duration = Duration::from_secs(20);
 /// An idle cluster is checked this rarely, for what changes neither the metadata nor a report's version, such as a late backup.
 const QUIET_CHECK_EVERY: Duration = Duration::from_secs(600);
-/// A host checks for itself if no leader has told it for this many intervals, and twice [`QUIET_CHECK_EVERY`]. Its leader may have
-/// an older release, and a learner does not notice the loss of the quorum.
+/// A host checks for itself if no leader has told it for this many intervals, and twice [`QUIET_CHECK_EVERY`]. A learner does not
+/// notice the loss of the quorum.
 const MISSED_CHECKS_MAX: u32 = 3;
 
 /// The longest time from a change of the metadata to the next check of the problems.

@@ -6,7 +6,6 @@ use super::messages::{
 };
 use super::plan::{Plan, inherited, plan, surplus_of_witness};
 use super::refused;
-use raft_meta::format::SNAPSHOT_VERSION_UNREPORTED;
 use raft_meta::{
     Candidacy, Command, Consensus, DiskCommand, MetaError, Name, NodeState, Outcome, SafeguardCommand, ShownToken,
 };
@@ -110,13 +109,9 @@ async fn answer_check(member: &Member, check: Check) -> Result<CheckAnswer, Clus
     Ok(CheckAnswer::Members(members.collect()))
 }
 
-/// Parses a join request into the candidacy, the number of devices, and the newest metadata version that the host supports.
-///
-/// # Errors
-/// It cannot be read.
-pub fn read_request(request: &[u8], now_millis: u64) -> Result<(Candidacy, Option<usize>, u16), ClusterError> {
-    let (request, _) = parse(request)?;
-    Ok((candidacy_of(&request, now_millis), request.devices, request.metadata_version))
+/// Parses a join request as [`Admitter`] does.
+pub fn read_request(request: &[u8], now_millis: u64) -> Result<Candidacy, ClusterError> {
+    Ok(candidacy_of(&parse(request)?.0, now_millis))
 }
 
 /// Also returns whether the host wants to be the witness.
@@ -124,9 +119,11 @@ fn parse(request: &[u8]) -> Result<(JoinRequest, bool), ClusterError> {
     if let Ok(WitnessRequest { witness }) = serde_json::from_slice(request) {
         return Ok((witness, true));
     }
-    serde_json::from_slice(request)
-        .map(|request| (request, false))
-        .map_err(|error| ClusterError::Invalid(format!("cannot parse the request: {error}")))
+    serde_json::from_slice(request).map(|request| (request, false)).map_err(|error| {
+        ClusterError::Invalid(format!(
+            "cannot parse the request: {error}; install the release that the other hosts run"
+        ))
+    })
 }
 
 fn candidacy_of(request: &JoinRequest, now_millis: u64) -> Candidacy {
@@ -148,7 +145,7 @@ async fn admit(admitter: &Admitter, request: &[u8], from: &str) -> Result<Admitt
     let member = &admitter.member;
     let (request, is_witness) = parse(request)?;
     let candidacy = candidacy_of(&request, member.time().millis);
-    if member.view().version() > request.metadata_version.max(SNAPSHOT_VERSION_UNREPORTED) {
+    if member.view().version() > request.metadata_version {
         let text =
             "the XSAN release on this host is too old for the cluster: install the release that the other hosts run";
         return Err(ClusterError::Invalid(text.into()));
@@ -188,7 +185,7 @@ pub struct Admission {
 }
 
 impl Admitter {
-    /// Admits a host that has `disks` disks, if it said so. `brought`: those that hold devices of the cluster.
+    /// Admits a host that has `disks` disks. `brought`: those that hold devices of the cluster.
     ///
     /// # Errors
     /// Why it is refused; nothing was changed then, unless the metadata did not answer.
@@ -196,7 +193,7 @@ impl Admitter {
         &self,
         is_witness: bool,
         candidacy: Candidacy,
-        disks: Option<usize>,
+        disks: usize,
         brought: &[BroughtDisk],
         accept_data_loss: bool,
     ) -> Result<Admission, ClusterError> {
@@ -205,9 +202,9 @@ impl Admitter {
         member.view().check_role(&candidacy, is_witness).map_err(MetaError::from)?;
         let surplus = surplus_of_witness(
             &member.view(),
-            disks.filter(|_| is_witness && candidacy.replaces && brought.is_empty()),
+            (is_witness && candidacy.replaces && brought.is_empty()).then_some(disks),
         );
-        let plan = plan(&member.view(), &candidacy, disks.map(|disks| disks + surplus.len()), brought)?;
+        let plan = plan(&member.view(), &candidacy, disks + surplus.len(), brought)?;
         if is_witness && !plan.moved.is_empty() {
             return Err(MetaError::from(raft_meta::WitnessError::HoldsNoData).into());
         }

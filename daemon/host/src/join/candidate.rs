@@ -35,7 +35,6 @@ pub(super) struct Joining {
     key: String,
     pub public: Vec<u8>,
     /// What it was let in as: disks that were formatted for this node are its own when it tries again.
-    #[serde(default)]
     node: Option<NodeId>,
 }
 
@@ -99,7 +98,7 @@ pub async fn join(
         public_key: joining.public.clone(),
         replica: replica.0,
         replaces,
-        devices: Some(disks.count()),
+        devices: disks.count(),
         metadata_version: FEATURE_VERSION,
         brought: disks.brought().to_vec(),
         accept_data_loss,
@@ -298,7 +297,7 @@ mod tests {
             public_key: vec![1],
             replica: 5,
             replaces: false,
-            devices: Some(1),
+            devices: 1,
             metadata_version: FEATURE_VERSION,
             brought: Vec::new(),
             accept_data_loss: false,
@@ -312,8 +311,5 @@ mod tests {
         assert!(error.contains(&format!("{refusing} refuses: no")), "{error}");
         let error = ask(&[&cut_off]).await.expect_err("refused").to_string();
         assert!(error.contains(&format!("{cut_off} refuses: no")), "{error}");
-        // What a release before says is the last word.
-        let before = serde_json::from_str(r#"{"Refused":{"message":"no"}}"#).expect("readable");
-        assert!(matches!(before, JoinAnswer::Refused { retry: false, .. }));
     }
 }

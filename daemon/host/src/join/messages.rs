@@ -21,20 +21,16 @@ pub(super) struct JoinRequest {
     pub replica: u64,
     pub replaces: bool,
     /// How many devices it has.
-    #[serde(default)]
-    pub devices: Option<usize>,
+    pub devices: usize,
     /// The newest version of the metadata that it knows (docs/design/metadata.md#feature-versions).
-    #[serde(default)]
     pub metadata_version: u16,
     /// Those of its disks that hold devices of the cluster.
-    #[serde(default)]
     pub brought: Vec<BroughtDisk>,
     /// Blank disks may replace devices that volumes still need.
-    #[serde(default)]
     pub accept_data_loss: bool,
 }
 
-/// The request of a witness. An older release cannot mistake it for a [`JoinRequest`], and so never admits it as a host.
+/// The request of a witness.
 #[derive(Serialize, Deserialize)]
 pub(super) struct WitnessRequest<R> {
     pub witness: R,
@@ -51,7 +47,7 @@ pub struct BroughtDisk {
     pub path: std::path::PathBuf,
 }
 
-/// A question before a join. It changes nothing. An older release cannot mistake it for a [`JoinRequest`], and answers `Refused`.
+/// A question before a join. It changes nothing.
 #[derive(Serialize, Deserialize)]
 pub(super) struct CheckRequest {
     pub check: Check,
@@ -110,10 +106,8 @@ pub(super) enum JoinAnswer {
     Refused {
         message: String,
         /// Another host of the cluster may be able to answer.
-        #[serde(default)]
         retry: bool,
         /// It would be admitted with `accept_data_loss`.
-        #[serde(default)]
         loses_data: bool,
     },
 }
@@ -127,9 +121,7 @@ pub(super) struct Admitted {
     /// Devices that it takes over, the largest first.
     pub devices: Vec<DeviceId>,
     /// The stamp for the blank disks that take devices over.
-    #[serde(default)]
     pub blank_stamp: u64,
     /// For the operator.
-    #[serde(default)]
     pub warnings: Vec<String>,
 }

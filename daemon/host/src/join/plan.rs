@@ -20,11 +20,11 @@ pub(super) struct Plan {
     pub warnings: Vec<String>,
 }
 
-/// `disks`: how many the host has, if it said so. `brought`: those that hold devices of the cluster.
+/// `disks`: how many the host has. `brought`: those that hold devices of the cluster.
 pub(super) fn plan(
     view: &MetaState,
     candidacy: &Candidacy,
-    disks: Option<usize>,
+    disks: usize,
     brought: &[BroughtDisk],
 ) -> Result<Plan, ClusterError> {
     let own = match candidacy.replaces {
@@ -51,7 +51,7 @@ pub(super) fn plan(
     let is_absent = |device: &DeviceId| brought.iter().all(|disk| disk.device != *device);
     let absent: Vec<DeviceId> = inherited(view, old).map(|device| device.id).filter(is_absent).collect();
     let kept = brought.len() - plan.moved.len();
-    let blanks = disks.map_or(absent.len(), |disks| disks.saturating_sub(brought.len()));
+    let blanks = disks.saturating_sub(brought.len());
     if kept > 0 && blanks == 0 {
         plan.warnings.extend(absent.iter().map(|device| {
             format!(
@@ -132,7 +132,7 @@ mod tests {
             replica: 9,
             replaces: true,
         };
-        let plan = plan(&view, &candidacy, Some(1), &[]).expect("one disk is enough");
+        let plan = plan(&view, &candidacy, 1, &[]).expect("one disk is enough");
         assert_eq!(plan.blank.into_keys().collect::<Vec<_>>(), [kept]);
     }
 }

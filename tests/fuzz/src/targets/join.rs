@@ -26,7 +26,7 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
     let rack = dice.pick(&["null", "\"r1\""]);
     let (number, key) = (dice.pick(&[1, 1, 1, 2]), KEY.public());
     let request = format!(
-        r#"{{"version":1,"number":{number},"secret":{SECRET:?},"name":"h{number}","host":"h1.example","rack":{rack},"zone":null,"address":"h1:7400","public_key":{key:?},"replica":5,"replaces":false}}"#
+        r#"{{"version":1,"number":{number},"secret":{SECRET:?},"name":"h{number}","host":"h1.example","rack":{rack},"zone":null,"address":"h1:7400","public_key":{key:?},"replica":5,"replaces":false,"devices":1,"metadata_version":25,"brought":[],"accept_data_loss":false}}"#
     );
     let mut bytes = [&[0; 4], request.as_bytes()].concat();
     repair(&mut bytes);
@@ -45,7 +45,7 @@ struct Desk(Mutex<Option<Outcome>>);
 
 impl JoinService for Desk {
     fn join(&self, request: Vec<u8>, _: String) -> BoxFuture<'static, Vec<u8>> {
-        let admitted = read_request(&request, 1000).map(|(candidacy, ..)| admit(candidacy));
+        let admitted = read_request(&request, 1000).map(admit);
         let shape = shape_of(&admitted);
         let accepted = matches!(admitted, Ok(Ok(())));
         *self.0.lock() = Some(Outcome { accepted, shape });

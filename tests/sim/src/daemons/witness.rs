@@ -159,7 +159,7 @@ impl Story {
         let candidacy = Candidacy { replaces: true, ..fleet.install(&machine).await };
         let (host, admission) = (fleet.any().expect("a host runs").host, OnceLock::new());
         let is_admitted = || async {
-            let outcome = host.admitter().admit_as(machine.is_witness(), candidacy.clone(), Some(1), &[], false).await;
+            let outcome = host.admitter().admit_as(machine.is_witness(), candidacy.clone(), 1, &[], false).await;
             outcome.is_ok_and(|admitted| admission.set(admitted).is_ok())
         };
         self.wait_for(SETTLED_WITHIN, "the replacement is admitted without a loss", is_admitted).await;

@@ -33,7 +33,7 @@ async fn a_lost_quorum_leaves_no_plain_volume_in_place_of_an_encrypted_one() {
     let creation = Creation { name: name("v"), object, options: [(ENCRYPT, Some(1))].into() };
     for proposals in 0..=1 {
         let (host, _) = host_with_pool(proposals).await;
-        let is_created = crate::creation::create_with(&*host, &creation, Transaction::default(), &()).await.is_ok();
+        let is_created = crate::commit::commit(&*host, creation.clone(), &()).await.is_ok();
         let view = host.view();
         assert_eq!(view.volume_named("v").map(|volume| view.encrypts(volume.id)), is_created.then_some(true));
         assert_eq!(is_created, proposals == 1);

@@ -398,9 +398,8 @@ impl Operator {
             },
         };
         let brought = if join.is_blank { Vec::new() } else { vec![machine.brought_disk().await] };
-        let admit = |consent| {
-            host.admitter().admit_as(machine.is_witness(), join.candidacy.clone(), Some(1), &brought, consent)
-        };
+        let admit =
+            |consent| host.admitter().admit_as(machine.is_witness(), join.candidacy.clone(), 1, &brought, consent);
         let mut admitted = admit(self.fleet.canary == Canary::ConsentIsAssumed).await;
         if let Err(ClusterError::WouldLoseData(loss)) = &admitted
             && !machine.has_disk()
