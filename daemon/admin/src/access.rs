@@ -41,12 +41,13 @@ pub(super) fn routes() -> Routes {
         .serve(op::remove_default_grant(), remove_default)
 }
 
-/// Returns the outcome of a change that takes access away, once the hosts have closed the connections that it concerns.
-async fn revoked<T>(admin: &Admin, outcome: Result<T, ClusterError>) -> Result<T, ClusterError> {
-    if let (Ok(_), Some(serving)) = (&outcome, admin.cluster.serving()) {
+/// Makes a change that takes access away, and responds once the hosts have closed the connections that it concerns.
+pub(super) async fn revoking<T>(admin: &Admin, change: impl Future<Output = Answer<T>>) -> Answer<T> {
+    let response = change.await?;
+    if let Some(serving) = admin.cluster.serving() {
         Box::pin(serving.confirm_revocation()).await?;
     }
-    outcome
+    Ok(response)
 }
 
 async fn list_clients(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<Vec<ClientInfo>> {
@@ -63,16 +64,15 @@ async fn create_client(admin: Admin, caller: Caller, Json(request): Json<CreateC
     tenants::check_name(&cluster.view(), &caller, &request.name, None)?;
     xsan_access::ensure_authority(cluster.daemon()?.serving.member()).await?;
     let (id, now) = (cluster.env().random(), cluster.time().millis);
-    let created = transact(cluster, |view, changes| {
+    let created = admin.transact(|view, changes| {
         tenants::of(view, &caller)?.iter().try_for_each(|tenant| tenant.admit_client(view, changes))?;
         clients::create(view, changes, &request, id, now)
     });
-    Ok(Json(created.await?))
+    created.await
 }
 
 async fn delete_client(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    let deleted = transact(&*admin.cluster, |view, changes| clients::delete(view, changes, &name).map(|()| Done {}));
-    done(revoked(&admin, deleted.await).await)
+    revoking(&admin, admin.transact(|view, changes| clients::delete(view, changes, &name).map(|()| Done {}))).await
 }
 
 async fn rotate(
@@ -81,17 +81,15 @@ async fn rotate(
     Json(request): Json<RotateClient>,
 ) -> Answer<IssuedCertificate> {
     let (key, now) = (&request.public_key, admin.cluster.time().millis);
-    Ok(Json(transact(&*admin.cluster, |view, changes| clients::rotate(view, changes, &name, key, now)).await?))
+    admin.transact(|view, changes| clients::rotate(view, changes, &name, key, now)).await
 }
 
 async fn retire(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
-    let retired = transact(&*admin.cluster, |view, changes| clients::revoke(view, changes, &name, 1));
-    Ok(Json(revoked(&admin, retired.await).await?))
+    revoking(&admin, admin.transact(|view, changes| clients::revoke(view, changes, &name, 1))).await
 }
 
 async fn revoke(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
-    let ended = transact(&*admin.cluster, |view, changes| clients::revoke(view, changes, &name, 0));
-    Ok(Json(revoked(&admin, ended.await).await?))
+    revoking(&admin, admin.transact(|view, changes| clients::revoke(view, changes, &name, 0))).await
 }
 
 async fn list_all(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<ClusterAccess> {
@@ -101,7 +99,7 @@ async fn list_all(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) 
 }
 
 async fn set_default(admin: Admin, Json(request): Json<SetDefaultAccess>) -> Answer<Done> {
-    let changed = transact(&*admin.cluster, |view, changes| {
+    let changed = admin.transact(|view, changes| {
         if request.default == DefaultAccess::Allow && view.has_tenants() {
             return invalid(
                 "the default must stay deny while there are tenants, whose clients could open other volumes",
@@ -110,7 +108,7 @@ async fn set_default(admin: Admin, Json(request): Json<SetDefaultAccess>) -> Ans
         grants::set_default(view, changes, request.default);
         Ok(Done {})
     });
-    done(revoked(&admin, changed.await).await)
+    revoking(&admin, changed).await
 }
 
 async fn list(admin: Admin, Path(name): Path<String>) -> Answer<VolumeAccess> {
@@ -129,12 +127,12 @@ fn check_grantee(caller: &Caller, grantee: &Grantee) -> Result<(), ClusterError>
 async fn add(admin: Admin, caller: Caller, Path(name): Path<String>, Json(grant): Json<Grant>) -> Answer<VolumeAccess> {
     check_grantee(&caller, &grant.grantee)?;
     let (mut may_revoke, added) = (grant.read_only, [grant]);
-    let outcome = transact(&*admin.cluster, |view, changes| {
+    let outcome = admin.transact(|view, changes| {
         may_revoke |= !grants::describe(view, &name)?.restricted;
         grants::add(view, changes, &name, &added)
     });
     let outcome = outcome.await;
-    Ok(Json(if may_revoke { revoked(&admin, outcome).await? } else { outcome? }))
+    if may_revoke { revoking(&admin, async { outcome }).await } else { outcome }
 }
 
 async fn remove(
@@ -143,16 +141,15 @@ async fn remove(
     Path(name): Path<String>,
     Json(grantee): Json<Grantee>,
 ) -> Answer<VolumeAccess> {
-    let removed = transact(&*admin.cluster, |view, changes| {
+    let removed = admin.transact(|view, changes| {
         // A tenant may remove any grant of its volume, but must not learn which other clients exist.
         grants::remove(view, changes, &name, &grantee).or_else(|error| check_grantee(&caller, &grantee).and(Err(error)))
     });
-    Ok(Json(revoked(&admin, removed.await).await?))
+    revoking(&admin, removed).await
 }
 
 async fn reset(admin: Admin, Path(name): Path<String>) -> Answer<VolumeAccess> {
-    let removed = transact(&*admin.cluster, |view, changes| grants::reset(view, changes, &name));
-    Ok(Json(revoked(&admin, removed.await).await?))
+    revoking(&admin, admin.transact(|view, changes| grants::reset(view, changes, &name))).await
 }
 
 fn find_target(view: &MetaState, (scope, name): &(Scope, String)) -> Result<Target, ClusterError> {
@@ -172,10 +169,10 @@ async fn add_default(
     Path(path): Path<(Scope, String)>,
     Json(grant): Json<Grant>,
 ) -> Answer<DefaultGrants> {
-    let added = transact(&*admin.cluster, |view, changes| {
+    let added = admin.transact(|view, changes| {
         defaults::set(view, changes, &find_target(view, &path)?, &grant.grantee, Some(grant.read_only))
     });
-    Ok(Json(added.await?))
+    added.await
 }
 
 async fn remove_default(
@@ -183,10 +180,9 @@ async fn remove_default(
     Path(path): Path<(Scope, String)>,
     Json(grantee): Json<Grantee>,
 ) -> Answer<DefaultGrants> {
-    let removed = transact(&*admin.cluster, |view, changes| {
-        defaults::set(view, changes, &find_target(view, &path)?, &grantee, None)
-    });
-    Ok(Json(removed.await?))
+    let removed =
+        admin.transact(|view, changes| defaults::set(view, changes, &find_target(view, &path)?, &grantee, None));
+    removed.await
 }
 
 /// Makes `copy` admit nobody whom `origin` does not admit. Call it before `copy` gets any data.

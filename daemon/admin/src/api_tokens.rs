@@ -90,8 +90,7 @@ async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateApiToken
 }
 
 async fn revoke(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    let revoked = transact(&*admin.cluster, |view, changes| tokens::revoke(view, changes, &name).map(|()| Done {}));
-    done(revoked.await)
+    admin.transact(|view, changes| tokens::revoke(view, changes, &name).map(|()| Done {})).await
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Records requests in the audit log, and serves that log and the history of events (docs/design/security.md#audit-log).
 
 use crate::handler::{Admin, Answer, Routes, invalid};
+use crate::pages::check_limit;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Query, Request};
@@ -25,13 +26,6 @@ use xsan_types::{ErrorKind, VolumeId};
 
 pub(super) fn routes() -> Routes {
     Routes::new().serve(op::search_audit_log(), audit).serve(op::search_events(), events)
-}
-
-fn check_limit(limit: Option<usize>) -> Result<(), ClusterError> {
-    match limit {
-        Some(limit) if !(1..=PAGE_MAX).contains(&limit) => invalid(format!("the limit must be from 1 to {PAGE_MAX}")),
-        _ => Ok(()),
-    }
 }
 
 async fn audit(admin: Admin, Query(query): Query<AuditQuery>) -> Answer<AuditPage> {

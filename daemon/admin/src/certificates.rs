@@ -71,8 +71,7 @@ fn describe(view: &MetaState, nodes: impl IntoIterator<Item = NodeId>) -> Answer
 }
 
 async fn list(admin: Admin) -> Answer<Vec<NodeCertificateInfo>> {
-    admin.cluster.catch_up().await;
-    let view = admin.cluster.view();
+    let view = admin.current_view().await;
     describe(&view, view.hosts.nodes.keys().copied())
 }
 

@@ -74,7 +74,7 @@ async fn change(cluster: &dyn Cluster, command: Command, is_dry_run: bool) -> An
         after.apply(&trial)?;
         xsan_control::classes::plan(&facts, &after)
     };
-    let plan = cluster.env().blocking_in(&Queue::named("planning"), plan).await?;
+    let plan = super::handler::plan(cluster, plan).await?;
     if !is_dry_run {
         commit::set(cluster, command).await?;
         cluster.follow_pools().await?;

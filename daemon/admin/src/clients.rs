@@ -54,12 +54,6 @@ pub(super) async fn commit_unless_opened(
     }
 }
 
-/// See [`Serving::refuse_disconnected`](xsan_serving::Serving::refuse_disconnected).
-pub(super) async fn refuse_disconnected(cluster: &dyn Cluster, volume: &Volume) -> Result<(), ClusterError> {
-    let Some(serving) = cluster.serving() else { return Ok(()) };
-    serving.refuse_disconnected(volume).await
-}
-
 /// See [`Serving::refuse_mapped_snapshots`](xsan_serving::Serving::refuse_mapped_snapshots).
 pub(super) async fn refuse_mapped_snapshots(
     cluster: &dyn Cluster,
@@ -74,12 +68,6 @@ pub(super) async fn refuse_mapped_snapshots(
 }
 
 /// Describes the connected and disconnected clients of a volume.
-pub(super) async fn describe(cluster: &dyn Cluster, name: &str) -> Vec<String> {
-    let facts = cluster.facts_of(&|view| Some(view.volume_named(name)?.id)).await;
-    facts.view.volume_named(name).map_or_else(Vec::new, |volume| of_volume(&facts, volume.id))
-}
-
-/// As [`describe`], from known facts.
 pub(super) fn of_volume(facts: &xsan_cluster::Facts, volume: VolumeId) -> Vec<String> {
     let (disconnected, connections) = (facts.disconnected_clients(volume), facts.connections(volume));
     let recorded = facts.view.attachments.get(&volume).into_iter().flatten();

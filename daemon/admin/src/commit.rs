@@ -10,6 +10,7 @@ use raft_meta::{
     Batch, Command, MetaError, MetaState, Name, Outcome, PinId, Quota, SnapshotCommand, Transaction, Volume,
 };
 use serde::Serialize;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use xsan_access::{boundary, tenants};
@@ -86,18 +87,10 @@ impl Conditions {
 
     /// Waits for the response in the task of the connection, which drops it if the caller leaves.
     pub async fn respond<T>(&self, response: impl Future<Output = T>) -> T {
-        let mut departure = Departure(Some(self));
+        let departure = DropGuard::new(&self.has_caller_left, |has_left| has_left.store(true, Ordering::Relaxed));
         let response = response.await;
-        departure.0.take();
+        DropGuard::dismiss(departure);
         response
-    }
-}
-
-struct Departure<'a>(Option<&'a Conditions>);
-
-impl Drop for Departure<'_> {
-    fn drop(&mut self) {
-        self.0.inspect(|conditions| conditions.has_caller_left.store(true, Ordering::Relaxed));
     }
 }
 

@@ -64,13 +64,13 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
                 .into());
             }
         }
-        Ok(Json(device))
+        Ok(device)
     };
     if let Some(node) = node.filter(|node| admin.cluster.own_node().is_some_and(|own| own != *node)) {
         crate::disks::check_online(&admin.cluster.view(), node)?;
     }
     commit::begin(&*admin.cluster).await?;
-    let Json(device) = detached(admin.clone(), add).await?;
+    let device = detached(admin.clone(), add).await?;
     if replaced == Some(device) {
         let text = format!("that disk is device {device} itself; it is back online and nothing was replaced");
         return invalid(text);

@@ -40,11 +40,10 @@ async fn run(guard: Guard, admin: Admin, request: Request, next: Next) -> Result
             expected.check(&cluster.view())?;
             Ok(expected.apply_to(response).await)
         };
-        Ok::<_, Refusal>(Json(leased(&*cluster, handled).await?))
+        Ok(leased(&*cluster, handled).await?)
     };
-    let Json(response) = match guard {
-        Guard::Caller => execution.await?,
-        Guard::Clients => detached(admin, execution).await?,
-    };
-    Ok(response)
+    match guard {
+        Guard::Caller => execution.await,
+        Guard::Clients => detached(admin, execution).await,
+    }
 }

@@ -1,12 +1,12 @@
 //! What all request handlers share: responses, errors, and lookups by name.
 
 use crate::cluster::Cluster;
-use crate::commit::{Conditions, commit};
+use crate::commit::{Conditions, commit, transact};
 use axum::Json;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
-use raft_meta::{MetaError, MetaState, Name, Pool, Volume};
+use raft_meta::{MetaError, MetaState, Name, Pool, Transaction, Volume};
 use std::sync::Arc;
 use xsan_api::{ApiError, Caller, Done, Role};
 use xsan_cluster::error::ClusterError;
@@ -32,6 +32,14 @@ impl Admin {
     pub(super) async fn current_view(&self) -> Arc<MetaState> {
         self.cluster.catch_up().await;
         self.cluster.view()
+    }
+
+    /// Completes a request that is one transaction. See [`transact`].
+    pub(super) async fn transact<T: serde::Serialize>(
+        &self,
+        decide: impl FnMut(&MetaState, &mut Transaction) -> Result<T, ClusterError>,
+    ) -> Answer<T> {
+        Ok(Json(transact(&*self.cluster, decide).await?))
     }
 
     /// Completes a request that is one command and returns no data.
@@ -105,16 +113,19 @@ pub(super) fn unavailable<T, E: From<ClusterError>>(message: impl Into<String>, 
 /// Runs a change of several steps as its own task, so that a client that disconnects cannot leave it half done.
 pub(super) async fn detached<T: Send + 'static>(
     admin: Admin,
-    change: impl Future<Output = Answer<T>> + Send + 'static,
-) -> Answer<T> {
+    change: impl Future<Output = Result<T, Refusal>> + Send + 'static,
+) -> Result<T, Refusal> {
     let (sender, outcome) = tokio::sync::oneshot::channel();
     let change = Conditions::current().apply_to(Box::pin(change));
-    drop(admin.cluster.env().spawn("admin-change", async move {
-        let _ = sender.send(change.await);
-    }));
+    drop(admin.cluster.env().spawn("admin-change", async move { drop(sender.send(change.await)) }));
     outcome
         .await
         .unwrap_or_else(|_| unavailable("the operation ended without a result", "check `xsan status`, then try again"))
+}
+
+/// Computes on another thread, because a large cluster would delay the heartbeats of this one.
+pub(super) async fn plan<T: Send + 'static>(cluster: &dyn Cluster, work: impl FnOnce() -> T + Send + 'static) -> T {
+    cluster.env().blocking_in(&xsan_env::blocking::Queue::named("planning"), work).await
 }
 
 pub(super) fn find_volume<'a>(view: &'a MetaState, name: &str) -> Result<&'a Volume, ClusterError> {

@@ -47,8 +47,8 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
         return Ok(response);
     }
     let shared = Arc::clone(&conditions);
-    let finished = async move { Ok(Json(finish(&*cluster, execution.await, &shared, receipt).await?)) };
-    Ok(conditions.respond(detached(admin, finished)).await?.0)
+    let finished = async move { Ok(finish(&*cluster, execution.await, &shared, receipt).await?) };
+    conditions.respond(detached(admin, finished)).await
 }
 
 async fn receipt_of(

@@ -26,7 +26,7 @@ pub(crate) fn put(view: &MetaState, records: &mut Transaction, volume: VolumeId,
 
 async fn change(admin: Admin, name: String, snapshot: Option<String>, request: ChangeLabels) -> Answer<Labels> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
-    let changed = transact(&*admin.cluster, |view, records| {
+    let changed = admin.transact(|view, records| {
         let root = snapshot.as_ref().map(|snapshot| find_snapshot(view, &name, snapshot).map(|pin| pin.root));
         let root = root.transpose()?;
         let mut new = Labels::from(view.labels(volume, root));
@@ -37,7 +37,7 @@ async fn change(admin: Admin, name: String, snapshot: Option<String>, request: C
         put(view, records, volume, root, new.clone());
         Ok(new)
     });
-    Ok(Json(changed.await?))
+    changed.await
 }
 
 async fn of_volume(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangeLabels>) -> Answer<Labels> {

@@ -2,9 +2,9 @@
 //! and the console use it and nothing else.
 #![forbid(unsafe_code)]
 
-pub mod access;
+mod access;
 mod api_tokens;
-pub mod audit;
+mod audit;
 mod backup_schedules;
 pub mod certificates;
 mod classes;
@@ -22,7 +22,7 @@ mod incomplete;
 mod job_routes;
 mod job_status;
 mod jobs;
-pub mod keys;
+mod keys;
 mod labels;
 mod lease;
 mod locations;
@@ -35,7 +35,7 @@ mod options;
 mod os;
 mod pages;
 mod paths;
-pub mod policies;
+mod policies;
 pub mod pools;
 mod provision;
 mod redundancy;
@@ -43,14 +43,14 @@ mod replication;
 mod repositories;
 mod reservations;
 mod reserve;
-pub mod salvage;
+mod salvage;
 pub mod server;
 mod shutdown;
-pub mod snapshots;
+mod snapshots;
 mod source_status;
 mod sources;
 pub mod status;
-pub mod telemetry;
+mod telemetry;
 mod tenants;
 pub mod tiers;
 pub mod trash;

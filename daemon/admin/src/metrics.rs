@@ -1,5 +1,5 @@
-//! What Prometheus is told. It scrapes every process, and none tells what another one does: each tells what it counts itself,
-//! and what is true of the whole cluster is told by the one that leads the metadata.
+//! The metrics for Prometheus. It scrapes every process, so each reports only what it counts itself, and the metadata leader
+//! reports what concerns the whole cluster.
 
 use super::handler::{Admin, Routes};
 use super::status::cluster_status;
@@ -43,7 +43,7 @@ pub async fn serve(cluster: Arc<dyn Cluster>, listener: Listener) {
 
 async fn text(cluster: &dyn Cluster) -> String {
     let view = cluster.view();
-    let mut reported = Told(cluster.daemon().map_or_default(|daemon| daemon.registry.snapshot()));
+    let mut reported = Samples(cluster.daemon().map_or_default(|daemon| daemon.registry.snapshot()));
     reported.nodes(&view);
     reported.feature_version(&view);
     reported.process();
@@ -77,29 +77,32 @@ async fn text(cluster: &dyn Cluster) -> String {
     render(&reported.0)
 }
 
-struct Told(Vec<Sample>);
+struct Samples(Vec<Sample>);
 
-impl Told {
+impl Samples {
     fn add(&mut self, family: &str, labels: &[(&str, &str)], help: &'static str, value: Value) {
         self.0.push(Sample { name: labelled(family, labels), help, value });
     }
 
-    fn gauge(&mut self, family: &str, labels: &[(&str, &str)], help: &'static str, value: u64) {
-        self.add(family, labels, help, Value::Gauge(i64::try_from(value).unwrap_or(i64::MAX)));
+    /// An unknown value is left out.
+    fn gauge(&mut self, family: &str, labels: &[(&str, &str)], help: &'static str, value: impl Into<Option<u64>>) {
+        if let Some(value) = value.into() {
+            self.add(family, labels, help, Value::Gauge(i64::try_from(value).unwrap_or(i64::MAX)));
+        }
     }
 
     fn nodes(&mut self, view: &MetaState) {
         for node in view.nodes.values().filter(|node| node.state != NodeState::Removed) {
             let is_up = node.state != NodeState::Down && node.state != NodeState::Joining;
             let help = "1 if the node is up according to this host, otherwise 0.";
-            self.gauge("xsan_node_up", &[("node", node.name.as_str())], help, is_up.into());
+            self.gauge("xsan_node_up", &[("node", node.name.as_str())], help, u64::from(is_up));
         }
     }
 
     fn feature_version(&mut self, view: &MetaState) {
-        self.gauge("xsan_feature_version", &[], "Feature version of the cluster.", view.version().into());
+        self.gauge("xsan_feature_version", &[], "Feature version of the cluster.", u64::from(view.version()));
         let help = "1 if the feature version is held, otherwise 0.";
-        self.gauge("xsan_feature_version_held", &[], help, xsan_cluster::upgrade::is_held(view).into());
+        self.gauge("xsan_feature_version_held", &[], help, u64::from(xsan_cluster::upgrade::is_held(view)));
     }
 
     fn process(&mut self) {
@@ -134,7 +137,7 @@ impl Told {
     fn device(&mut self, view: &MetaState, node: NodeId, device: &DeviceReport) {
         let (node, id) = (view.node(node).map_or("", |node| node.name.as_str()), device.id.to_string());
         let labels = [("node", node), ("device", id.as_str())];
-        let mut gauge = |family, help, value| self.gauge(family, &labels, help, value);
+        let mut gauge = |family, help, value: u64| self.gauge(family, &labels, help, value);
         gauge("xsan_device_capacity_bytes", "Capacity of the device for shards and journals.", device.capacity);
         gauge("xsan_device_used_bytes", "Used capacity of the device.", device.used);
         gauge(
@@ -190,13 +193,10 @@ impl Told {
         }
     }
 
-    /// What is not known is left out.
     fn room(&mut self, status: &ClusterStatus) {
         for group in &status.replication {
             let labels = [("group", group.name.as_str()), ("peer", group.peer.as_str())];
-            let mut gauge = |family, help, value: Option<u64>| {
-                value.into_iter().for_each(|value| self.gauge(family, &labels, help, value));
-            };
+            let mut gauge = |family, help, value: Option<u64>| self.gauge(family, &labels, help, value);
             let is_primary = group.role == xsan_api::ReplicationRole::Primary;
             gauge(
                 "xsan_replication_primary",
@@ -212,9 +212,7 @@ impl Told {
         }
         for volume in &status.volumes {
             let labels = [("volume", volume.name.as_str()), ("pool", volume.pool.as_str())];
-            let mut gauge = |family, help, value: Option<u64>| {
-                value.into_iter().for_each(|value| self.gauge(family, &labels, help, value));
-            };
+            let mut gauge = |family, help, value: Option<u64>| self.gauge(family, &labels, help, value);
             gauge("xsan_volume_size_bytes", "Provisioned size of the volume.", Some(volume.size));
             let help = "Upper bound of the data that guests have written and not trimmed.";
             gauge("xsan_volume_live_bytes", help, volume.live_bytes);
@@ -229,9 +227,7 @@ impl Told {
         }
         for pool in &status.pools {
             let labels = [("pool", pool.name.as_str())];
-            let mut gauge = |family, help, value: Option<u64>| {
-                value.into_iter().for_each(|value| self.gauge(family, &labels, help, value));
-            };
+            let mut gauge = |family, help, value: Option<u64>| self.gauge(family, &labels, help, value);
             gauge(
                 "xsan_pool_usable_bytes",
                 "Usable capacity of the pool, after redundancy and the reserve.",
@@ -258,7 +254,7 @@ impl Told {
     }
 
     fn backups(&mut self, schedule: &xsan_api::BackupScheduleInfo) {
-        let mut gauge = |family, help, value| self.gauge(family, &[("schedule", &schedule.name)], help, value);
+        let mut gauge = |family, help, value: u64| self.gauge(family, &[("schedule", &schedule.name)], help, value);
         let started = schedule.last_success.as_ref().map_or(0, |run| run.started_millis / 1000);
         let help = "Start of the schedule's last successful backup, in seconds since 1970; 0 if there is none.";
         gauge("xsan_backup_last_success_timestamp_seconds", help, started);
@@ -296,18 +292,9 @@ impl Told {
             );
         }
         for (job, (done, total)) in bytes {
-            self.gauge(
-                "xsan_job_done_bytes",
-                &[("kind", job), ("exported_job", job)],
-                "Bytes completed by the current jobs of this kind.",
-                done,
-            );
-            self.gauge(
-                "xsan_job_total_bytes",
-                &[("kind", job), ("exported_job", job)],
-                "Total bytes of the current jobs of this kind.",
-                total,
-            );
+            let labels = [("kind", job), ("exported_job", job)];
+            self.gauge("xsan_job_done_bytes", &labels, "Bytes completed by the current jobs of this kind.", done);
+            self.gauge("xsan_job_total_bytes", &labels, "Total bytes of the current jobs of this kind.", total);
         }
     }
 }

@@ -72,8 +72,7 @@ pub async fn new_token(
 }
 
 async fn list_tokens(admin: Admin) -> Answer<Vec<TokenInfo>> {
-    admin.cluster.catch_up().await;
-    let (view, now) = (admin.cluster.view(), admin.cluster.time().millis);
+    let (view, now) = (admin.current_view().await, admin.cluster.time().millis);
     let tokens =
         view.hosts.tokens.iter().filter(|(number, _)| !view.has_token_ended(**number)).map(|(number, token)| {
             TokenInfo {
@@ -134,8 +133,7 @@ async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query
             commit::set(&*admin.cluster, Command::RemoveLostDevice { device }).await?;
         }
     }
-    commit::commit(&*admin.cluster, Command::SetNodeState { node, state: NodeState::Removed }, &Done {}).await?;
-    Ok(Json(Done {}))
+    admin.apply(Command::SetNodeState { node, state: NodeState::Removed }).await
 }
 
 async fn drain_node(

@@ -26,11 +26,11 @@ async fn list(admin: Admin) -> Answer<Vec<NotificationTargetInfo>> {
 
 async fn add(admin: Admin, Json(request): Json<CreateNotificationTarget>) -> Answer<NotificationTargetInfo> {
     let id = admin.cluster.env().random();
-    Ok(Json(transact(&*admin.cluster, |view, records| settings::add(view, records, &request, id)).await?))
+    admin.transact(|view, records| settings::add(view, records, &request, id)).await
 }
 
 async fn remove(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(transact(&*admin.cluster, |view, records| settings::remove(view, records, &name).map(|()| Done {})).await)
+    admin.transact(|view, records| settings::remove(view, records, &name).map(|()| Done {})).await
 }
 
 async fn test(
@@ -47,5 +47,5 @@ async fn list_mutes(admin: Admin) -> Answer<Vec<MuteInfo>> {
 
 async fn mute(admin: Admin, Json(request): Json<MuteProblem>) -> Answer<MuteInfo> {
     let now_millis = admin.cluster.time().millis;
-    Ok(Json(transact(&*admin.cluster, |view, records| Ok(settings::mute(view, records, &request, now_millis)?)).await?))
+    admin.transact(|view, records| Ok(settings::mute(view, records, &request, now_millis)?)).await
 }

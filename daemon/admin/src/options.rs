@@ -28,8 +28,7 @@ pub(super) fn find_target(view: &MetaState, scope: Scope, name: &str) -> Result<
 }
 
 async fn list(admin: Admin, Path((scope, name)): Path<(Scope, String)>) -> Answer<Vec<OptionInfo>> {
-    admin.cluster.catch_up().await;
-    let view = admin.cluster.view();
+    let view = admin.current_view().await;
     let target = find_target(&view, scope, &name)?;
     let info = |option: &Definition| {
         let number = view.option(target.clone(), option.tag);

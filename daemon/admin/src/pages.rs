@@ -21,9 +21,7 @@ impl Page {
         let limit = fields["limit"].as_u64().map(|limit| limit as usize);
         let [after, prefix] = ["after", "prefix"].map(|name| fields[name].take().as_str().map(str::to_owned));
         fields.as_object().into_iter().flatten().try_for_each(|(name, value)| check_filter(name, value))?;
-        if limit.is_some_and(|limit| !(1..=PAGE_MAX).contains(&limit)) {
-            return Err(ClusterError::Invalid(format!("the limit must be from 1 to {PAGE_MAX}")));
-        }
+        check_limit(limit)?;
         let (after, prefix) = (after.unwrap_or_default(), prefix.unwrap_or_default());
         Ok(Self { limit: limit.unwrap_or(usize::MAX), after, prefix })
     }
@@ -59,6 +57,11 @@ impl Page {
             .skip_while(move |(name, _)| *name < first.as_str())
             .take_while(|(name, _)| name.starts_with(&self.prefix) && caller.sees(name))
     }
+}
+
+pub(crate) fn check_limit(limit: Option<usize>) -> Result<(), ClusterError> {
+    let is_valid = limit.is_none_or(|limit| (1..=PAGE_MAX).contains(&limit));
+    is_valid.ok_or_else(|| ClusterError::Invalid(format!("the limit must be from 1 to {PAGE_MAX}")))
 }
 
 /// Refuses a filter that could never match, because an empty list would suggest that the objects are gone.

@@ -14,7 +14,7 @@ use raft_meta::{Creation, MetaState, Name, NewObject, PolicyCommand, Terms};
 use xsan_api::PageQuery;
 use xsan_api::op;
 use xsan_api::{ChangePolicy, Done, command};
-pub use xsan_api::{CreatePolicy, NO_TERM, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
+use xsan_api::{CreatePolicy, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
 use xsan_cluster::error::ClusterError;
 
 /// More than any cluster does, and far from where sums overflow.

@@ -36,24 +36,16 @@ fn changes_of(request: ChangePool) -> Result<Changes, ClusterError> {
     values.into_iter().filter(|(_, value)| value.is_some()).map(|(tag, value)| options::checked(tag, value)).collect()
 }
 
+pub(crate) fn check_domain(domain: Option<FailureDomain>) -> Result<(), ClusterError> {
+    // A lost host would take several shards of a segment with it.
+    (domain != Some(FailureDomain::Device))
+        .ok_or_else(|| ClusterError::Invalid("the failure domain of a pool must be node, host, rack or zone".into()))
+}
+
 async fn create(admin: Admin, Json(request): Json<CreatePool>) -> Answer<PoolSummary> {
-    let CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds, .. } = request;
-    if failure_domain == Some(FailureDomain::Device) {
-        // A lost host would take several shards of a segment with it.
-        return invalid("the failure domain of a pool must be node, host, rack or zone");
-    }
-    let classes = Classes {
-        data: classes::of_pool(request.class.as_deref())?,
-        journal: classes::of_pool(request.journal_class.as_deref())?,
-    };
-    let name = name.unwrap_or_else(|| default_name(&admin.cluster.view(), scheme, failure_domain, &classes));
-    let (on_full, encrypt, rebuild_reserve) = (Some(on_full), Some(request.encrypt), Some(request.rebuild_reserve));
-    let mut changes =
-        changes_of(ChangePool { on_full, unprotected_writes, rebuild_after_seconds, encrypt, rebuild_reserve })?;
-    changes.retain(|_, value| value.is_some());
     detached(admin.clone(), async move {
-        create_with_options(&*admin.cluster, &name, scheme, failure_domain, classes, changes).await?;
-        Ok(Json(summary(&admin.cluster.view(), &name)?))
+        let name = create_requested(&*admin.cluster, request).await?;
+        Ok(Json(summary(&admin.cluster.view(), name.as_str())?))
     })
     .await
 }
@@ -67,35 +59,30 @@ async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<Chan
     done(options::set(&*admin.cluster, Target::Pool(pool), changes_of(request)?).await)
 }
 
-async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(delete_pool(&*admin.cluster, &name).await)
-}
-
-/// Creates a pool. The default failure domain is the host, or the node if all nodes are on one host. `rebuild_after`: the
-/// seconds that devices may be offline.
-///
-/// # Errors
-/// The name is taken, or there are too few failure domains for the scheme.
+/// Creates a pool with the default settings, apart from the seconds that devices may be offline.
 pub async fn create_pool(
     cluster: &dyn Cluster,
     name: &str,
     scheme: Scheme,
     failure_domain: Option<FailureDomain>,
-    rebuild_after: Option<u32>,
+    rebuild_after_seconds: Option<u32>,
 ) -> Result<(), ClusterError> {
-    let changes = changes_of(ChangePool { rebuild_after_seconds: rebuild_after, ..ChangePool::default() })?;
-    create_with_options(cluster, name, scheme, failure_domain, Classes::default(), changes).await
+    let request = CreatePool { rebuild_after_seconds, ..CreatePool::new(Some(name.into()), scheme, failure_domain) };
+    create_requested(cluster, request).await.map(drop)
 }
 
-async fn create_with_options(
-    cluster: &dyn Cluster,
-    name: &str,
-    scheme: Scheme,
-    failure_domain: Option<FailureDomain>,
-    classes: Classes,
-    changes: Changes,
-) -> Result<(), ClusterError> {
-    let name: Name = name.parse()?;
+async fn create_requested(cluster: &dyn Cluster, request: CreatePool) -> Result<Name, ClusterError> {
+    let CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds, .. } = request;
+    check_domain(failure_domain)?;
+    let classes = Classes {
+        data: classes::of_pool(request.class.as_deref())?,
+        journal: classes::of_pool(request.journal_class.as_deref())?,
+    };
+    let (on_full, encrypt, rebuild_reserve) = (Some(on_full), Some(request.encrypt), Some(request.rebuild_reserve));
+    let mut changes =
+        changes_of(ChangePool { on_full, unprotected_writes, rebuild_after_seconds, encrypt, rebuild_reserve })?;
+    changes.retain(|_, value| value.is_some());
+    let name: Name = name.unwrap_or_else(|| default_name(&cluster.view(), scheme, failure_domain, &classes)).parse()?;
     if cluster.view().pool_named(name.as_str()).is_some() {
         return Err(ClusterError::PoolExists(name.to_string()));
     }
@@ -120,7 +107,7 @@ async fn create_with_options(
         // The pool exists, so its creation has not failed.
         tracing::warn!(%error, "cannot raise the cluster's feature version now; the leader will retry");
     }
-    cluster.follow_pools().await
+    cluster.follow_pools().await.map(|()| name)
 }
 
 /// The zones, if each of them gets several replicas. A host without a zone could be in any room, so there must be none.
@@ -206,27 +193,24 @@ fn missing_domains(error: &ClusterError) -> Option<usize> {
     }
 }
 
-/// Deletes an empty pool.
-///
-/// # Errors
-/// It does not exist or has volumes.
-pub async fn delete_pool(cluster: &dyn Cluster, name: &str) -> Result<(), ClusterError> {
-    let view = cluster.view();
-    let pool = find_pool(&view, name)?.id;
+async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    let view = admin.cluster.view();
+    let pool = find_pool(&view, &name)?.id;
     let volumes = || view.volumes_in(pool).filter(|volume| !view.is_trashed(volume.id));
     if let Some(volume) = volumes().find(|volume| volume.pool != pool) {
-        return Err(ClusterError::PoolIsLeft { pool: name.to_owned(), volume: volume.name.to_string() });
+        return Err(ClusterError::PoolIsLeft { pool: name, volume: volume.name.to_string() }.into());
     }
     let volumes: Vec<_> = volumes().collect();
     if let Some(volume) = volumes.first() {
-        let (pool, volume) = (name.to_owned(), volume.name.to_string());
-        return Err(ClusterError::PoolInUse { pool, count: volumes.len(), volume });
+        return Err(
+            ClusterError::PoolInUse { pool: name, count: volumes.len(), volume: volume.name.to_string() }.into()
+        );
     }
     if let Some(volume) = view.volumes_in(pool).next() {
-        return Err(ClusterError::PoolHasTrash { pool: name.to_owned(), volume: volume.name.to_string() });
+        return Err(ClusterError::PoolHasTrash { pool: name, volume: volume.name.to_string() }.into());
     }
-    commit(cluster, Command::DeletePool { pool }, &Done {}).await?;
-    cluster.follow_pools().await
+    commit(&*admin.cluster, Command::DeletePool { pool }, &Done {}).await?;
+    done(admin.cluster.follow_pools().await)
 }
 
 /// The name of a pool that was given none: `ec-4-2`, `replica-3-ssd`.

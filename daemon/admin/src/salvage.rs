@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use xsan_api::op;
 use xsan_api::{ClearQuery, UnreadableQuery};
 use xsan_api::{Done, LostData, LostRange, Unreadable};
-pub use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
+use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_control::health::suspects::{doubt, salvage_first};
@@ -169,7 +169,7 @@ async fn prepare(
     source: &Volume,
     target: &Volume,
 ) -> Result<Salvage, ClusterError> {
-    let facts = cluster.facts().await;
+    let (serving, facts) = (&cluster.daemon()?.serving, cluster.facts().await);
     // A client that reconnects could change the source, unless that cannot be opened.
     let mut findings = facts.reports().flat_map(|report| &report.findings).filter(|found| found.volume == source.id);
     let is_lost = findings.any(|found| found.fault.as_ref().is_some_and(|fault| fault.is_lost));
@@ -177,7 +177,7 @@ async fn prepare(
     // The only client of an incomplete target is the command that requested the salvage.
     for volume in std::iter::once(source).chain(view.incomplete(target.id).is_none().then_some(target)) {
         if volume.id != source.id || !is_closed {
-            super::clients::refuse_disconnected(cluster, volume).await?;
+            serving.refuse_disconnected(volume).await?;
         }
         if let clients @ 1.. = facts.connections(volume.id) {
             let text = format!(
@@ -188,7 +188,6 @@ async fn prepare(
             return invalid(text);
         }
     }
-    let serving = &cluster.daemon()?.serving;
     // The journal of an owner cannot be read without fencing it. A source without one is not opened: that would free data.
     let is_served = facts.volume(source.id).is_some_and(|report| report.state == "serving");
     let checkpoint = || async {

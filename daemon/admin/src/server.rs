@@ -62,24 +62,12 @@ fn view(admin: &Admin) -> View {
 /// What [`listen`] serves.
 pub fn site(admin: Admin) -> Site {
     let (env, cluster) = (admin.cluster.env().clone(), Arc::clone(&admin.cluster));
-    Site::new(env.clone(), view(&admin), router(admin), xsan_console::router(env))
-        .with_clock(Arc::new(move || cluster.time()))
+    Site::new(env.clone(), view(&admin), Arc::new(move || cluster.time()), router(admin), xsan_console::router(env))
 }
 
-/// Serves local connections that the caller has accepted, without the limits of [`serve`].
-#[derive(Clone)]
-pub struct Connections(Router);
-
-impl Connections {
-    /// Answers from `admin`.
-    pub fn new(admin: Admin) -> Self {
-        Self(router(admin))
-    }
-
-    /// Answers the requests of a connection until it ends.
-    pub async fn serve(self, stream: Stream) {
-        listener::serve_unlimited(self.0, stream).await;
-    }
+/// Serves one local connection that the caller has accepted, without the limits of [`serve`].
+pub fn serve_connection(admin: Admin, stream: Stream) -> impl Future<Output = ()> {
+    listener::serve_unlimited(router(admin), stream)
 }
 
 /// The OpenAPI document of the admin API.

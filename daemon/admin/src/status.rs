@@ -1,6 +1,6 @@
 //! Requests about the cluster as a whole: status, events, what-if and background jobs.
 
-use super::handler::{Admin, Answer, Routes};
+use super::handler::{Admin, Answer, Routes, plan};
 use super::nodes::find_node;
 use crate::cluster::Cluster;
 use crate::commit::transact;
@@ -48,11 +48,11 @@ pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &Facts, nbd: &[String
     add_local(cluster, compute(facts, &events, now_millis, nbd), facts)
 }
 
-/// As [`cluster_status`], and whether there is a quorum. It is computed on another thread, so that a large cluster delays no heartbeats.
+/// As [`cluster_status`], and whether there is a quorum.
 pub async fn check(cluster: &dyn Cluster) -> (ClusterStatus, bool) {
     let (facts, (events, now_millis)) = (cluster.facts().await, dated_events(cluster).await);
     let computed = move || (compute(&facts, &events, now_millis, &[]), facts);
-    let (status, facts) = cluster.env().blocking_in(&Queue::named("planning"), computed).await;
+    let (status, facts) = plan(cluster, computed).await;
     (add_local(cluster, status, &facts), facts.metadata_answers)
 }
 
@@ -123,8 +123,7 @@ async fn events(admin: Admin, Query(query): Query<EventsQuery>) -> Answer<Vec<Ev
 async fn what_if(admin: Admin, Json(request): Json<WhatIf>) -> Answer<Outlook> {
     let lost: BTreeSet<NodeId> = request.lose.iter().map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
     let facts = admin.cluster.facts().await;
-    // Placing the pools of a large cluster would delay the heartbeats of this thread.
-    Ok(Json(admin.cluster.env().blocking_in(&Queue::named("planning"), move || outlook(&facts, &lost)).await))
+    Ok(Json(plan(&*admin.cluster, move || outlook(&facts, &lost)).await))
 }
 
 async fn start_scrub(admin: Admin, caller: xsan_api::Caller) -> Answer<ScrubStarted> {

@@ -1,7 +1,7 @@
 //! The routes that consoles poll. Their requests share what is fetched from other hosts (docs/design/management.md#telemetry).
 
 use crate::cluster::Daemon;
-use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_device, find_pool, find_volume, invalid};
+use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_device, find_pool, find_volume, invalid, plan};
 use crate::nodes::find_node;
 use crate::paths::Path;
 use crate::{clients, policies, pools, snapshots, status, trash};
@@ -106,7 +106,7 @@ async fn feasibility(
 ) -> Answer<Feasibility> {
     let snapshot = snapshot(admin).await;
     let refusal = move || check(&snapshot.facts).err().map(Into::into);
-    Ok(Json(Feasibility { refusal: admin.cluster.env().blocking_in(&Queue::named("planning"), refusal).await }))
+    Ok(Json(Feasibility { refusal: plan(&*admin.cluster, refusal).await }))
 }
 
 async fn can_drain(admin: Admin, Path(name): Path<String>) -> Answer<Feasibility> {
@@ -123,14 +123,7 @@ async fn what_if(admin: Admin, Query(query): Query<WhatIfQuery>) -> Answer<Outlo
     let names = query.lose.split(',').filter(|name| !name.is_empty());
     let lost: BTreeSet<_> = names.map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
     let snapshot = snapshot(&admin).await;
-    // Placing the pools of a large cluster would delay the heartbeats of this thread.
-    Ok(Json(
-        admin
-            .cluster
-            .env()
-            .blocking_in(&Queue::named("planning"), move || xsan_control::what_if::outlook(&snapshot.facts, &lost))
-            .await,
-    ))
+    Ok(Json(plan(&*admin.cluster, move || xsan_control::what_if::outlook(&snapshot.facts, &lost)).await))
 }
 
 async fn list_trash(admin: Admin) -> Answer<Vec<TrashedVolume>> {
@@ -159,9 +152,7 @@ async fn node_history(admin: Admin, Path(name): Path<String>, Query(query): Quer
 }
 
 async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain, class }): Query<SchemesQuery>) -> Answer<Schemes> {
-    if failure_domain == Some(FailureDomain::Device) {
-        return invalid("the failure domain of a pool must be node, host, rack or zone");
-    }
+    pools::check_domain(failure_domain)?;
     let snapshot = snapshot(&admin).await;
     let class = crate::classes::of_pool(class.as_deref())?;
     let view = &snapshot.facts.view;
@@ -173,7 +164,7 @@ async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain, class }): Qu
     let compare = move || {
         xsan_control::schemes::compare_in(&snapshot.facts, failure_domain, class.as_ref(), pools::default_scheme)
     };
-    Ok(Json(admin.cluster.env().blocking_in(&Queue::named("planning"), compare).await))
+    Ok(Json(plan(&*admin.cluster, compare).await))
 }
 
 async fn activity(admin: Admin, Path(name): Path<String>) -> Answer<VolumeActivity> {

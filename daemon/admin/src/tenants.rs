@@ -109,27 +109,21 @@ async fn create(admin: Admin, Json(request): Json<CreateTenant>) -> Answer<Tenan
         return invalid("a new tenant needs a quota");
     }
     let id = admin.cluster.env().random();
-    let created = transact(&*admin.cluster, |view, records| {
+    let created = admin.transact(|view, records| {
         let tenant = tenants::create(view, records, &request.name, request.adopt, id)?;
         let pools = view.default_pool().map(|pool| pool.id).into_iter().collect();
         store(view, records, Tenant { pools, ..tenant }, &request.settings)
     });
-    let created = created.await?;
     // The first tenant changes the default to deny.
-    if let Some(serving) = admin.cluster.serving() {
-        Box::pin(serving.confirm_revocation()).await?;
-    }
-    Ok(Json(created))
+    crate::access::revoking(&admin, created).await
 }
 
 async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<TenantSettings>) -> Answer<TenantInfo> {
-    Ok(Json(
-        transact(&*admin.cluster, |view, records| store(view, records, tenants::find(view, &name)?, &request)).await?,
-    ))
+    admin.transact(|view, records| store(view, records, tenants::find(view, &name)?, &request)).await
 }
 
 async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    let deleted = transact(&*admin.cluster, |view, records| {
+    let deleted = admin.transact(|view, records| {
         if let Some(property) = tenants::find(view, &name)?.property(view) {
             let next_step = format!("delete them permanently; their names start with {name}_");
             let error = ApiError::new(ErrorKind::Invalid, format!("tenant {name} still has {property}"), &next_step);
@@ -141,7 +135,7 @@ async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
         records.delete::<Tenant>(view, None, &name);
         Ok(Done {})
     });
-    Ok(Json(deleted.await?))
+    deleted.await
 }
 
 /// Refuses to delete a policy or a repository that a tenant names.

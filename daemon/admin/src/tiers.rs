@@ -8,8 +8,8 @@ use axum::Json;
 use raft_meta::{Command, Tier};
 use xsan_api::Done;
 use xsan_api::op;
-pub use xsan_api::{SetTier, TierInfo, TierTrouble};
-pub use xsan_cluster::capacity::Held;
+use xsan_api::{SetTier, TierInfo};
+use xsan_cluster::capacity::Held;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Facts, NodeReport};
@@ -32,15 +32,12 @@ async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<SetT
     }
 }
 
-fn held(facts: &Facts, name: &str) -> Result<Held, ClusterError> {
-    let known = Known::new(&facts.view, facts.reports());
-    Ok(Held::of(&facts.view, &known, find_pool(&facts.view, name)?))
+async fn store(cluster: &dyn Cluster, pool: PoolId, tier: Option<Tier>) -> Result<(), ClusterError> {
+    commit::set(cluster, Command::SetTier { pool, tier }).await?;
+    cluster.follow_pools().await
 }
 
-/// Has segments of a pool go to a bucket that nobody touches for so long. Without a place: to the one that it has.
-///
-/// # Errors
-/// The bucket is not reached, or does not keep what it is given; the pool needs what is in another one.
+/// Sends the segments of a pool to a bucket when they have been idle for so long. Without a place, the pool keeps its bucket.
 pub async fn set(
     cluster: &dyn Cluster,
     name: &str,
@@ -61,38 +58,29 @@ pub async fn set(
     let is_new = view.tiers.values().all(|tier| tier.place != place);
     let serving = &cluster.daemon()?.serving;
     serving.pools().tiers().adopt(serving.member(), &place, is_new).await?;
-    let tier = Some(Tier { place, cold_after_seconds });
-    commit::set(cluster, Command::SetTier { pool, tier }).await?;
-    cluster.follow_pools().await
+    store(cluster, pool, Some(Tier { place, cold_after_seconds })).await
 }
 
 /// Whether every process knows that nothing more goes to a pool's bucket. What is said of its volumes is true from then on.
-fn is_heard(facts: &Facts, pool: PoolId) -> bool {
+fn have_uploads_stopped(facts: &Facts, pool: PoolId) -> bool {
     let sends = |report: &NodeReport| {
         report.tiers.get(&pool).is_some_and(|tier| tier.cold_after_seconds.is_none_or(|seconds| seconds > 0))
     };
     facts.nodes.iter().all(|node| node.report.is_some()) && !facts.reports().any(sends)
 }
 
-/// Has all that is in a pool's bucket come back. Answers what is there still. Asked again when nothing is, the pool forgets it:
-/// what was on its way there at first has arrived by then, and is counted.
-///
-/// # Errors
-/// There is no such pool, or it has none.
-pub async fn leave(cluster: &dyn Cluster, name: &str) -> Result<Held, ClusterError> {
+/// Recalls the data in a pool's bucket. If it is repeated when nothing is left there, the pool forgets the bucket: the uploads
+/// that were in progress at first have arrived by then, and are counted.
+pub async fn leave(cluster: &dyn Cluster, name: &str) -> Result<(), ClusterError> {
     let view = cluster.view();
     let pool = find_pool(&view, name)?.id;
     let tier = view.tiers.get(&pool).ok_or_else(|| ClusterError::Invalid(format!("pool {name} has no bucket")))?;
     // First nothing more goes there.
-    let back = Some(Tier { cold_after_seconds: 0, ..tier.clone() });
-    commit::set(cluster, Command::SetTier { pool, tier: back }).await?;
-    cluster.follow_pools().await?;
+    store(cluster, pool, Some(Tier { cold_after_seconds: 0, ..tier.clone() })).await?;
     let facts = cluster.facts().await;
-    let held = held(&facts, name)?;
-    let was_left = tier.cold_after_seconds == 0;
-    if was_left && held.is_nothing() && is_heard(&facts, pool) {
-        commit::set(cluster, Command::SetTier { pool, tier: None }).await?;
-        cluster.follow_pools().await?;
+    let held = Held::of(&facts.view, &Known::new(&facts.view, facts.reports()), find_pool(&facts.view, name)?);
+    if tier.cold_after_seconds == 0 && held.is_nothing() && have_uploads_stopped(&facts, pool) {
+        store(cluster, pool, None).await?;
     }
-    Ok(held)
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! Deleting volumes, and restoring them from the trash.
 
-use super::clients::{commit_unless_opened, describe, refuse_mapped_snapshots, while_unused};
+use super::clients::{commit_unless_opened, refuse_mapped_snapshots, while_unused};
 use super::handler::{Admin, Answer, Routes, detached, find_volume};
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::cluster::Cluster;
@@ -16,7 +16,7 @@ use raft_meta::{Batch, MetaError, MetaState, Name, TrashCommand, Trashed, Volume
 use xsan_api::TrashQuery;
 use xsan_api::op;
 use xsan_api::{ApiError, Caller, Done, PurgeVolume, Severity, command};
-pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
+use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
@@ -40,7 +40,7 @@ pub(super) async fn delete_volume(
     Path(name): Path<String>,
     Json(request): Json<DeleteVolume>,
 ) -> Answer<DeletedVolume> {
-    let DeleteVolume { force, with_snapshots, now } = request;
+    let DeleteVolume { force, now, .. } = request;
     if now {
         tenants::check_purge(&admin.cluster.view(), &caller)?;
     }
@@ -48,7 +48,7 @@ pub(super) async fn delete_volume(
     let live = find_volume(&view, &name).inspect(|volume| commit::bind_name(volume)).ok();
     live.map_or(Ok(()), |volume| xsan_cluster::replicas::refuse(&view, volume.id))?;
     let clients = match live {
-        Some(_) if force => describe(cluster, &name).await,
+        Some(volume) if force => crate::clients::of_volume(&cluster.facts_of(&|_| Some(volume.id)).await, volume.id),
         Some(volume) => jobs::refuse_transfer(&view, volume).map(|()| Vec::new())?,
         None => Vec::new(),
     };
@@ -56,15 +56,13 @@ pub(super) async fn delete_volume(
     if now && live.is_some() {
         commit::begin(cluster).await?;
     }
-    let deleted = delete(cluster, &name, Deletion { force, with_snapshots, now }).await;
-    let deleted = deleted.map_err(|error| {
+    let kept_seconds = delete(cluster, &name, request).await.map_err(|error| {
         let advice = error.deletion_advice(request, live.is_none());
         let error = ApiError::from(error);
         visibility::deletion_error(&caller, ApiError { next_step: advice.or(error.next_step), ..error })
     })?;
-    let kept_seconds = if let Deleted::ForNow(seconds) = deleted { Some(seconds) } else { None };
     let is_short_of_room = kept_seconds.is_some() && is_short_of_room(&admin, &name).await;
-    Ok(Json(DeletedVolume { kept_seconds, is_short_of_room, older_hosts: None, clients }))
+    Ok(Json(DeletedVolume { kept_seconds, is_short_of_room, clients, ..DeletedVolume::default() }))
 }
 
 /// Of the pool of a volume in the trash.
@@ -161,7 +159,7 @@ async fn restore_volume(
     if let Some(new) = &request.name {
         tenants::check_name(&view, &caller, new, Some(&name))?;
     }
-    let (name, lost_address) = restore_with(&*admin.cluster, &name, request).await?;
+    let (name, lost_address) = restore(&*admin.cluster, &name, request).await?;
     let mut warning = data_error(&admin, &name).await;
     visibility::text(&caller, &mut warning);
     let view = admin.cluster.view();
@@ -199,39 +197,21 @@ async fn purge_volume(
 /// How long a volume can be had back at least.
 const KEPT_SECONDS: u64 = 24 * 3600;
 
-/// How a volume is to be deleted.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Deletion {
-    /// Its clients are cut off.
-    pub force: bool,
-    /// Its snapshots may go with it.
-    pub with_snapshots: bool,
-    /// For good: it cannot be had back.
-    pub now: bool,
-}
-
-/// What became of a volume.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Deleted {
-    /// It can be had back for so many seconds.
-    ForNow(u64),
-    /// It is gone.
-    ForGood,
-}
-
-/// Deletes a volume: into the trash, or for good.
-///
-/// # Errors
-/// It is not there; it has clients or snapshots, and nobody said that they do not matter; for good: others need it.
-pub async fn delete(cluster: &dyn Cluster, name: &str, how: Deletion) -> Result<Deleted, ClusterError> {
+/// Deletes a volume. Returns for how many seconds the trash keeps it, unless it is deleted permanently.
+pub async fn delete(cluster: &dyn Cluster, name: &str, how: DeleteVolume) -> Result<Option<u64>, ClusterError> {
     let view = cluster.view();
     let Ok(volume) = find_volume(&view, name) else {
         let trashed = view.trashed_named(name).filter(|it| how.now && commit::may_mean(it));
         let trashed = trashed.ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?;
-        return delete_trashed(cluster, &view, trashed).await;
+        return delete_trashed(cluster, &view, trashed).await.map(|()| None);
     };
     commit::bind_name(volume);
-    let deletion = trash_or_retire(cluster, &view, volume, how);
+    let deletion = async {
+        match how.now {
+            true => delete_permanently(cluster, volume, how).await.map(|()| None),
+            false => put(cluster, &view, volume, how).await.map(Some),
+        }
+    };
     if how.force {
         // It can wait for a host that does not respond, and the present clients do not stop it.
         let deletion = lease::cancellable(cluster, deletion);
@@ -242,21 +222,9 @@ pub async fn delete(cluster: &dyn Cluster, name: &str, how: Deletion) -> Result<
     while_unused(cluster, volume, |clients| ClusterError::InUse { name: name.to_owned(), clients }, deletion).await
 }
 
-async fn trash_or_retire(
-    cluster: &dyn Cluster,
-    view: &MetaState,
-    volume: &Volume,
-    how: Deletion,
-) -> Result<Deleted, ClusterError> {
-    if how.now {
-        return delete_for_good(cluster, volume, how).await.map(|()| Deleted::ForGood);
-    }
-    put(cluster, view, volume, how).await.map(Deleted::ForNow)
-}
-
-async fn delete_for_good(cluster: &dyn Cluster, volume: &Volume, how: Deletion) -> Result<(), ClusterError> {
+async fn delete_permanently(cluster: &dyn Cluster, volume: &Volume, how: DeleteVolume) -> Result<(), ClusterError> {
     let had_snapshots = cluster.view().snapshots_of(volume.id).next().is_some();
-    delete_all(cluster, volume.name.as_str(), how.with_snapshots, how.force).await?;
+    delete_all(cluster, volume.name.as_str(), how).await?;
     cluster.vacate(volume.id, how.force).await?;
     let mut outcome = cluster.retire(volume.id).await;
     if had_snapshots && let Err(ClusterError::Refused { message, .. }) = &mut outcome {
@@ -265,7 +233,7 @@ async fn delete_for_good(cluster: &dyn Cluster, volume: &Volume, how: Deletion) 
     outcome
 }
 
-async fn delete_trashed(cluster: &dyn Cluster, view: &MetaState, volume: &Volume) -> Result<Deleted, ClusterError> {
+async fn delete_trashed(cluster: &dyn Cluster, view: &MetaState, volume: &Volume) -> Result<(), ClusterError> {
     refuse_read(view, volume)?;
     let now_millis = cluster.time().confirmed_millis;
     match commit(cluster, TrashCommand::GiveUp { volume: volume.id, now_millis }, &Done {}).await {
@@ -276,11 +244,11 @@ async fn delete_trashed(cluster: &dyn Cluster, view: &MetaState, volume: &Volume
     match cluster.retire(volume.id).await {
         // The leader also deletes what was given up, and may be faster.
         Err(error) if error.kind() != xsan_types::ErrorKind::NotFound => Err(error),
-        _ => Ok(Deleted::ForGood),
+        _ => Ok(()),
     }
 }
 
-async fn put(cluster: &dyn Cluster, view: &MetaState, volume: &Volume, how: Deletion) -> Result<u64, ClusterError> {
+async fn put(cluster: &dyn Cluster, view: &MetaState, volume: &Volume, how: DeleteVolume) -> Result<u64, ClusterError> {
     let (id, count) = (volume.id, view.snapshots_of(volume.id).count());
     if count > 0 && !how.with_snapshots {
         return Err(ClusterError::HasSnapshots { name: volume.name.to_string(), count });
@@ -301,30 +269,15 @@ fn kept_seconds(view: &MetaState, volume: VolumeId, now_millis: u64) -> u64 {
     view.locked_until(volume).saturating_sub(now_millis).div_ceil(1000).max(KEPT_SECONDS)
 }
 
-/// Brings a volume back, under another name if one is given. Answers its name, and its service address if another volume
-/// has that by now.
-///
-/// # Errors
-/// It is not in the trash; the name is taken; its space reservation does not fit.
+/// Restores a volume from the trash. Returns its name, and its service address if another volume has that by now.
 pub async fn restore(
-    cluster: &dyn Cluster,
-    name: &str,
-    new_name: Option<String>,
-) -> Result<(String, Option<String>), ClusterError> {
-    restore_with(cluster, name, RestoreVolume { name: new_name, no_space_reservation: false }).await
-}
-
-async fn restore_with(
     cluster: &dyn Cluster,
     name: &str,
     request: RestoreVolume,
 ) -> Result<(String, Option<String>), ClusterError> {
     let view = cluster.view();
-    let volume = view
-        .trashed_named(name)
-        .filter(|it| commit::may_mean(it))
-        .ok_or_else(|| ClusterError::NotInTrash(name.to_owned()))?
-        .id;
+    let volume = view.trashed_named(name).filter(|it| commit::may_mean(it));
+    let volume = volume.ok_or_else(|| ClusterError::NotInTrash(name.to_owned()))?.id;
     let new_name: Name = request.name.unwrap_or_else(|| name.to_owned()).parse()?;
     let taken = || ClusterError::RestoreExists { name: name.to_owned(), taken: new_name.to_string() };
     if view.volume_named(new_name.as_str()).is_some() {

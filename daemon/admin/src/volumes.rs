@@ -111,19 +111,13 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     }
     let mark = request.incomplete.map(|asked| super::incomplete::requested(&admin, asked)).transpose()?;
     let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
-    let (cluster, creation) = (Arc::clone(&admin.cluster), Creation { name, object, options: changes });
-    detached(admin, async move {
+    let creation = Creation { name, object, options: changes };
+    detached(admin.clone(), async move {
         let grants = request.address.map(|asked| asked.grants).unwrap_or_default();
         let new = NewVolume { creation, content, grants, backup: None, labels: request.labels };
-        Ok(Json(new.create(&*cluster).await?))
+        Ok(Json(new.create(&*admin.cluster).await?))
     })
     .await
-}
-
-/// Refuses a name that is in use. The metadata catches a concurrent request.
-fn refuse_known(view: &MetaState, name: &Name) -> Result<(), ClusterError> {
-    let known = view.volume_named(name.as_str());
-    known.map_or(Ok(()), |_| Err(ClusterError::VolumeExists(name.to_string())))
 }
 
 /// Parses the address of a request.
@@ -253,8 +247,8 @@ async fn change_volume(
             }
             return Err(error.into());
         }
-        if size < old {
-            clients::refuse_disconnected(&*admin.cluster, volume).await?;
+        if let Some(serving) = admin.cluster.serving().filter(|_| size < old) {
+            serving.refuse_disconnected(volume).await?;
         }
         let resized = Box::pin(async {
             admin.serving()?.change_size(&name, ChangeSize { volume: id, size, only_grows: size >= old }).await
@@ -282,7 +276,8 @@ async fn change_volume(
     };
     let rename = async {
         let new_name: Name = new.parse()?;
-        refuse_known(&view, &new_name)?;
+        // The metadata catches a concurrent request.
+        view.volume_named(new).is_none().ok_or_else(|| ClusterError::VolumeExists(new.clone()))?;
         resize.await?;
         let rename = Command::RenameVolume { volume: id, name: new_name };
         clients::commit_unless_opened(&*admin.cluster, id, rename, &Done {}).await?;

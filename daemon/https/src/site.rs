@@ -11,7 +11,7 @@ use raft_meta::MetaState;
 use std::sync::Arc;
 use xsan_api::Origin;
 use xsan_api::client::{Client, ClientError, Transport};
-use xsan_cluster::clock::{Clock, ClusterTime};
+use xsan_cluster::clock::Clock;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 
@@ -23,6 +23,7 @@ pub type View = Arc<dyn Fn() -> Arc<MetaState> + Send + Sync>;
 pub struct Site {
     pub(crate) env: Env,
     view: View,
+    /// Tokens expire by it.
     clock: Clock,
     api: TowerToHyperService<Router>,
     console: TowerToHyperService<Router>,
@@ -30,16 +31,8 @@ pub struct Site {
 
 impl Site {
     /// `api` comes from [`Routes::into_router`](crate::Routes::into_router). `console` receives all other paths.
-    pub fn new(env: Env, view: View, api: Router, console: Router) -> Self {
-        let own = env.clone();
-        let clock: Clock = Arc::new(move || ClusterTime::of_clock(own.wall_millis()));
+    pub fn new(env: Env, view: View, clock: Clock, api: Router, console: Router) -> Self {
         Self { env, view, clock, api: TowerToHyperService::new(api), console: TowerToHyperService::new(console) }
-    }
-
-    /// Makes tokens expire by `clock` instead of this host's clock.
-    #[must_use]
-    pub fn with_clock(self, clock: Clock) -> Self {
-        Self { clock, ..self }
     }
 
     /// A client of the API in this process. It has no rights until it is given a token.

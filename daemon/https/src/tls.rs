@@ -65,18 +65,6 @@ impl Certificate {
         Self { env, source, view, loaded: Mutex::default() }
     }
 
-    /// As [`Certificate::new`], but files are loaded at once.
-    ///
-    /// # Errors
-    /// The files cannot be read or used.
-    pub async fn open(env: Env, source: Source, view: View) -> Result<Self, ClusterError> {
-        let certificate = Self::new(env, source, view);
-        if certificate.is_from_files() {
-            certificate.reload().await?;
-        }
-        Ok(certificate)
-    }
-
     /// Otherwise it needs the cluster's CA, which a new host does not have yet.
     pub(crate) fn is_from_files(&self) -> bool {
         matches!(self.source, Source::Files { .. })
@@ -203,17 +191,18 @@ mod tests {
             [&old, &new].map(|ca| issue(cluster, &ca.key_pem(), &["127.0.0.1".into()]).expect("issued"));
         let state = Arc::new(MetaState::new(cluster, false));
         let view: View = Arc::new(move || Arc::clone(&state));
-        let open =
-            || Certificate::open(env.clone(), Source::Files { chain: chain.clone(), key: key.clone() }, view.clone());
-        assert!(open().await.is_err(), "the files are missing");
+        let certificate =
+            Certificate::new(env.clone(), Source::Files { chain: chain.clone(), key: key.clone() }, view.clone());
+        assert!(certificate.reload().await.is_err(), "the files are missing");
         std::fs::write(&chain, &old_pem.certificate).expect("written");
         std::fs::write(&key, &old_pem.key).expect("written");
-        let certificate = open().await.expect("loaded");
+        certificate.reload().await.expect("loaded");
         // Halfway through the replacement, the key belongs to the other certificate.
         std::fs::write(&chain, &new_pem.certificate).expect("written");
         let listener = Listener::tcp(([127, 0, 0, 1], 0).into()).await.expect("a port");
         let url = format!("https://{}", listener.tcp_address().expect("an address"));
-        let site = Site::new(env.clone(), view, Router::new().route("/v1/a", get(async || "1")), Router::new());
+        let clock = Arc::new(|| xsan_cluster::clock::ClusterTime::of_clock(0));
+        let site = Site::new(env.clone(), view, clock, Router::new().route("/v1/a", get(async || "1")), Router::new());
         drop(env.spawn("site", crate::listener::serve_site(listener, site, Some(certificate))));
         let is_trusted = async |ca: &Ca| {
             Client::https(env.clone(), &url, ca.certificate_pem())

@@ -16,8 +16,8 @@ use raft_meta::{
     Transaction, Volume,
 };
 use std::collections::BTreeSet;
-pub use xsan_api::text::name_of_time;
-use xsan_api::{CreatedSnapshot, Done, Labels};
+use xsan_api::text::name_of_time;
+use xsan_api::{CreatedSnapshot, DeleteVolume, Done, Labels, RolledBack};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::zone::Zone;
 use xsan_types::{ErrorKind, VolumeId};
@@ -25,10 +25,8 @@ use xsan_types::{ErrorKind, VolumeId};
 /// A snapshot, by name: `VOLUME@SNAPSHOT`.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Deserialize)]
 pub struct Which {
-    /// The volume's name; `{name}` in a route.
     #[serde(rename = "name")]
     pub volume: String,
-    /// The snapshot's.
     pub snapshot: String,
 }
 
@@ -50,14 +48,9 @@ pub struct Wanted {
     pub name: Option<String>,
     /// Nobody can delete it for so long.
     pub locked_for_millis: u64,
-    /// The volume's schedule wants it.
-    pub is_scheduled: bool,
 }
 
-/// Makes a snapshot of each of these volumes, of one instant and under one name, which is answered.
-///
-/// # Errors
-/// A volume is not there, or cannot be asked; the name is taken. None is made then.
+/// Creates a snapshot of each of these volumes, of one instant and under one name, which it returns.
 pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -> Result<String, ClusterError> {
     Ok(create_labeled(cluster, volumes, wanted, &Labels::default()).await?.name)
 }
@@ -87,7 +80,7 @@ async fn create_labeled(
     }
     let locked_until_millis =
         if wanted.locked_for_millis > 0 { cluster.start_lock(wanted.locked_for_millis).await? } else { 0 };
-    let (names, is_scheduled): (Vec<String>, _) = (known.into_iter().cloned().collect(), wanted.is_scheduled);
+    let names: Vec<String> = known.into_iter().cloned().collect();
     let attempt = || async {
         let pins = cluster.pin(names.clone()).await?;
         // What it holds is no newer.
@@ -99,7 +92,7 @@ async fn create_labeled(
             let view = cluster.view();
             let is_taken = |name: &String| pins.iter().any(|pin| view.snapshot_named(pin.volume, name).is_some());
             let name = given.clone().map_or_else(|| free_name(name_of_time(now), is_taken).parse(), Ok)?;
-            let snapshot = Snapshot { name, created_millis, locked_until_millis, is_scheduled };
+            let snapshot = Snapshot { name, created_millis, locked_until_millis, is_scheduled: false };
             let outcome = name_pins(cluster, &view, &pins, snapshot, labels).await;
             let is_overtaken = given.is_none() && matches!(outcome, Err(ClusterError::Meta(MetaError::NameTaken)));
             if !is_overtaken {
@@ -133,14 +126,7 @@ fn free_name(name: String, is_taken: impl Fn(&String) -> bool) -> String {
     std::iter::once(name.clone()).chain(numbered).find(|name| !is_taken(name)).unwrap_or(name)
 }
 
-async fn propose(cluster: &dyn Cluster, command: SnapshotCommand) -> Result<Outcome, ClusterError> {
-    commit(cluster, Command::Snapshot(command), &Done {}).await
-}
-
 /// Deletes a snapshot. What it alone held is freed when no clone needs it.
-///
-/// # Errors
-/// It is not there; it is locked or mapped.
 pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
     let view = cluster.view();
     refuse_mapped_snapshots(cluster, find_volume(&view, &which.volume)?, Some(&which.snapshot)).await?;
@@ -151,19 +137,15 @@ pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterE
         .await
 }
 
-async fn delete_even_if_mapped(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
-    let (volume, name) = which.find(&cluster.view())?;
-    let now_millis = cluster.time().confirmed_millis;
-    let deletion = Command::Snapshot(SnapshotCommand::Delete { volume, name, now_millis });
-    commit_unless_opened(cluster, volume, deletion, &Done {}).await.map_err(|error| explain_lock(cluster, which, error))
-}
-
 async fn propose_unless_locked(
     cluster: &dyn Cluster,
     which: &Which,
     command: SnapshotCommand,
 ) -> Result<(), ClusterError> {
-    propose(cluster, command).await.map(drop).map_err(|error| explain_lock(cluster, which, error))
+    commit(cluster, Command::Snapshot(command), &Done {})
+        .await
+        .map(drop)
+        .map_err(|error| explain_lock(cluster, which, error))
 }
 
 fn explain_lock(cluster: &dyn Cluster, which: &Which, error: ClusterError) -> ClusterError {
@@ -173,25 +155,12 @@ fn explain_lock(cluster: &dyn Cluster, which: &Which, error: ClusterError) -> Cl
     }
 }
 
-/// Keeps everybody from deleting a snapshot for so long.
-///
-/// # Errors
-/// It is not there; it is locked for longer.
-pub async fn lock(cluster: &dyn Cluster, which: &Which, for_millis: u64) -> Result<(), ClusterError> {
-    let (volume, name) = which.find(&cluster.view())?;
-    let until_millis = cluster.start_lock(for_millis).await?;
-    propose_unless_locked(cluster, which, SnapshotCommand::Lock { volume, name, until_millis }).await
-}
-
 async fn clients_of(cluster: &dyn Cluster, volume: VolumeId) -> usize {
     cluster.facts().await.volume(volume).map_or(0, |reported| reported.clients)
 }
 
-/// Gives a volume without clients the content of a snapshot. Answers the name of the snapshot of what it had before.
-///
-/// # Errors
-/// It is not there; the volume has clients, or cannot be served.
-pub async fn roll_back(cluster: &dyn Cluster, which: &Which) -> Result<String, ClusterError> {
+/// Gives a volume without clients the content of a snapshot. Returns the name of the snapshot of what it had before.
+async fn roll_back(cluster: &dyn Cluster, which: &Which) -> Result<String, ClusterError> {
     let (volume, name) = which.find(&cluster.view())?;
     let clients = clients_of(cluster, volume).await;
     if clients > 0 {
@@ -215,89 +184,27 @@ pub async fn roll_back(cluster: &dyn Cluster, which: &Which) -> Result<String, C
     Ok(before)
 }
 
-/// Where a rollback has left what the volume had before.
-pub(crate) enum Kept {
-    /// In the snapshot of this name.
-    Snapshot(String),
-    /// In the volume of this name.
-    Volume(String),
-}
-
 /// As [`roll_back`]. A volume that is too damaged for that is replaced by a clone of the snapshot.
-pub(crate) async fn roll_back_or_replace(
+async fn roll_back_or_replace(
     cluster: &dyn Cluster,
     view: &MetaState,
     which: &Which,
-) -> Result<Kept, ClusterError> {
-    if let Some(kept) = replace::resume(cluster, view, which).await? {
-        return Ok(Kept::Volume(kept));
+) -> Result<RolledBack, ClusterError> {
+    let kept = |before, kept_volume| RolledBack { before, kept_volume, previous_size: None, size: None };
+    if let Some(volume) = replace::resume(cluster, view, which).await? {
+        return Ok(kept(String::new(), Some(volume)));
     }
     which.find(view)?;
     let rollback = async {
         match roll_back(cluster, which).await {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
-                replace::replace(cluster, which).await.map(Kept::Volume)
+                Ok(kept(String::new(), Some(replace::replace(cluster, which).await?)))
             }
-            before => before.map(Kept::Snapshot),
+            before => Ok(kept(before?, None)),
         }
     };
     let in_use = |clients| ClusterError::RollbackInUse { name: which.volume.clone(), clients };
     while_unused(cluster, find_volume(view, &which.volume)?, in_use, rollback).await
-}
-
-/// Makes a volume that begins with the content of a snapshot. Nothing is copied.
-///
-/// # Errors
-/// The snapshot is not there; the name is taken.
-pub async fn make_clone(cluster: &dyn Cluster, which: &Which, name: &str) -> Result<(), ClusterError> {
-    let (volume, snapshot) = which.find(&cluster.view())?;
-    if cluster.view().volume_named(name).is_some() {
-        return Err(ClusterError::VolumeExists(name.to_owned()));
-    }
-    propose(cluster, SnapshotCommand::Clone { volume, snapshot, name: name.parse()? }).await.map(drop)
-}
-
-/// Has a clone copy all that it reads of others.
-///
-/// # Errors
-/// It is not there, or no clone.
-pub async fn flatten(cluster: &dyn Cluster, name: &str) -> Result<(), ClusterError> {
-    let volume = find_volume(&cluster.view(), name)?.id;
-    propose(cluster, SnapshotCommand::Flatten { volume }).await.map(drop)
-}
-
-/// The shortest time between two scheduled snapshots.
-const EVERY_SECONDS_MIN: u32 = 60;
-
-/// Has a volume snapshotted regularly; `None`: not any more. What was made stays. It sets the time zone if one is given.
-///
-/// # Errors
-/// It is not there; the schedule keeps nothing, or more than a volume can have.
-async fn set_schedule(
-    cluster: &dyn Cluster,
-    name: &str,
-    schedule: Option<Schedule>,
-    zone: Option<Zone>,
-) -> Result<(), ClusterError> {
-    let volume = find_volume(&cluster.view(), name)?.id;
-    if let Some(Schedule { every_seconds, keep, daily, weekly }) = schedule {
-        let kept = u64::from(keep) + u64::from(daily) + u64::from(weekly);
-        if every_seconds < EVERY_SECONDS_MIN || keep == 0 || kept > PINS_MAX as u64 / 2 {
-            let text = format!(
-                "a schedule must have an interval of at least one minute and keep 1 to {} snapshots",
-                PINS_MAX / 2
-            );
-            return invalid(text);
-        }
-    }
-    let Some((schedule, zone)) = schedule.zip(zone) else {
-        return propose(cluster, SnapshotCommand::SetSchedule { volume, schedule }).await.map(drop);
-    };
-    cluster.catch_up().await;
-    let mut records = Transaction::default();
-    records.set_time_zone(&cluster.view(), ScheduleId::Snapshots(volume), zone.name());
-    let command = NewSchedule::Snapshots { volume, schedule }.with(records);
-    commit(cluster, command, &Done {}).await.map(drop)
 }
 
 /// Refuses to have a volume deleted for good while others read its data.
@@ -323,30 +230,21 @@ pub(crate) fn locked_snapshot(cluster: &dyn Cluster, view: &MetaState, volume: &
     locked(cluster, &Which { volume: volume.name.to_string(), snapshot }, view.locked_until(volume.id))
 }
 
-/// Deletes the snapshots of a volume that is to be deleted for good. Refused if clones need them, and without
-/// `with_snapshots` if there are any. With `force` the volume goes even if it is in use.
-///
-/// # Errors
-/// Why it is refused.
-pub(crate) async fn delete_all(
-    cluster: &dyn Cluster,
-    name: &str,
-    with_snapshots: bool,
-    force: bool,
-) -> Result<(), ClusterError> {
+/// Deletes the snapshots of a volume that is to be deleted permanently, even mapped ones.
+pub(crate) async fn delete_all(cluster: &dyn Cluster, name: &str, how: DeleteVolume) -> Result<(), ClusterError> {
     let view = cluster.view();
     let record = find_volume(&view, name)?;
     refuse_read(&view, record)?;
     let volume = record.id;
     let snapshots: Vec<String> = view.snapshots_of(volume).map(|(_, _, snapshot)| snapshot.name.to_string()).collect();
-    if !snapshots.is_empty() && !with_snapshots {
-        return Err(ClusterError::HasSnapshots { name: name.to_owned(), count: snapshots.len() });
-    }
     if snapshots.is_empty() {
         return Ok(());
     }
+    if !how.with_snapshots {
+        return Err(ClusterError::HasSnapshots { name: name.to_owned(), count: snapshots.len() });
+    }
     // Without these questions the volume would stay, and its snapshots be gone.
-    let clients = if force { 0 } else { clients_of(cluster, volume).await };
+    let clients = if how.force { 0 } else { clients_of(cluster, volume).await };
     if clients > 0 {
         return Err(ClusterError::InUse { name: name.to_owned(), clients });
     }
@@ -354,7 +252,12 @@ pub(crate) async fn delete_all(
         return Err(locked_snapshot(cluster, &view, record));
     }
     for snapshot in snapshots {
-        delete_even_if_mapped(cluster, &Which { volume: name.to_owned(), snapshot }).await?;
+        let which = Which { volume: name.to_owned(), snapshot };
+        let ((volume, name), now_millis) = (which.find(&cluster.view())?, cluster.time().confirmed_millis);
+        let deletion = Command::Snapshot(SnapshotCommand::Delete { volume, name, now_millis });
+        commit_unless_opened(cluster, volume, deletion, &Done {})
+            .await
+            .map_err(|it| explain_lock(cluster, &which, it))?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 //!
 //! The clone gets the name last, so the rollback can be repeated wherever it was interrupted.
 
-use super::{Which, make_clone};
+use super::Which;
 use crate::cluster::Cluster;
 use crate::handler::find_volume;
 use raft_meta::options::{SPACE_RESERVATION, Scope, Target};
@@ -35,7 +35,9 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
     cluster.daemon()?.serving.volumes().read_snapshot(old, snapshot.as_str()).await?;
     let (name, pin) = (clone_name(which), PinId { volume: old, root: pin.segment.number });
     if !view.volume_named(&name).is_some_and(|known| view.clones_of(pin).any(|clone| clone == known.id)) {
-        make_clone(cluster, which, &name).await?;
+        view.volume_named(&name).is_none().ok_or_else(|| ClusterError::VolumeExists(name.clone()))?;
+        let clone = SnapshotCommand::Clone { volume: old, snapshot: snapshot.clone(), name: name.parse()? };
+        crate::commit::commit(cluster, Command::Snapshot(clone), &xsan_api::Done {}).await?;
         cluster.catch_up().await;
     }
     let new = find_volume(&cluster.view(), &name)?.id;

@@ -3,10 +3,11 @@
 use crate::handler::{Admin, Answer, Refusal, Routes, detached, done, find_volume, invalid, require};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume};
-use crate::snapshots::{self, Kept, Wanted, Which, list};
+use crate::snapshots::{self, Wanted, Which, list};
 use crate::{commit, jobs, paths, tenants};
 use axum::Json;
-use raft_meta::{Command, Creation, NewObject, Schedule, SnapshotCommand};
+use raft_meta::register::PINS_MAX;
+use raft_meta::{Command, Creation, NewObject, NewSchedule, Schedule, ScheduleId, SnapshotCommand, Transaction};
 use xsan_access::defaults::Content;
 use xsan_api::op;
 use xsan_api::{
@@ -16,6 +17,8 @@ use xsan_api::{
 use xsan_cluster::zone::Zone;
 
 const OPERATOR_LOCK_DAYS_MAX: u64 = 90;
+/// The shortest time between two scheduled snapshots.
+const EVERY_SECONDS_MIN: u32 = 60;
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
@@ -49,7 +52,7 @@ async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateSnapshot
         return invalid("a snapshot requires at least one volume");
     }
     detached(admin.clone(), async move {
-        let wanted = Wanted { name, locked_for_millis: lock_seconds.saturating_mul(1000), is_scheduled: false };
+        let wanted = Wanted { name, locked_for_millis: lock_seconds.saturating_mul(1000) };
         Ok(Json(snapshots::create_labeled(&*admin.cluster, &volumes, wanted, &labels).await?))
     })
     .await
@@ -66,8 +69,10 @@ async fn lock(
     Json(request): Json<LockSnapshot>,
 ) -> Answer<Done> {
     check_lock(&caller, request.seconds)?;
-    let millis = request.seconds.saturating_mul(1000);
-    done(snapshots::lock(&*admin.cluster, &which, millis).await)
+    let (volume, name) = which.find(&admin.cluster.view())?;
+    let until_millis = admin.cluster.start_lock(request.seconds.saturating_mul(1000)).await?;
+    let lock = SnapshotCommand::Lock { volume, name, until_millis };
+    done(snapshots::propose_unless_locked(&*admin.cluster, &which, lock).await)
 }
 
 async fn roll_back(admin: Admin, caller: Caller, Path(which): Path<Which>) -> Answer<RolledBack> {
@@ -89,11 +94,7 @@ async fn roll_back(admin: Admin, caller: Caller, Path(which): Path<Which>) -> An
         }
         None => rollback.await,
     };
-    let (before, kept_volume) = match kept? {
-        Kept::Snapshot(before) => (before, None),
-        Kept::Volume(kept) => (String::new(), Some(kept)),
-    };
-    Ok(Json(RolledBack { before, kept_volume, previous_size, size }))
+    Ok(Json(RolledBack { previous_size, size, ..kept? }))
 }
 
 async fn make_clone(
@@ -131,7 +132,8 @@ async fn make_clone(
 
 async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangeSchedule>) -> Answer<Done> {
     let view = admin.cluster.view();
-    let old = view.schedules.get(&find_volume(&view, &name)?.id);
+    let volume = find_volume(&view, &name)?.id;
+    let old = view.schedules.get(&volume);
     let old =
         old.map(|&Schedule { every_seconds, keep, daily, weekly }| SetSchedule { every_seconds, keep, daily, weekly });
     let Some(new) = request.applied_to(old) else {
@@ -139,8 +141,22 @@ async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Jso
     };
     let zone = request.time_zone.as_deref().map(Zone::parse).transpose()?;
     let SetSchedule { every_seconds, keep, daily, weekly } = new;
-    let schedule = (new != SetSchedule::default()).then_some(Schedule { every_seconds, keep, daily, weekly });
-    done(snapshots::set_schedule(&*admin.cluster, &name, schedule, zone).await)
+    if new == SetSchedule::default() {
+        return admin.apply(Command::Snapshot(SnapshotCommand::SetSchedule { volume, schedule: None })).await;
+    }
+    let (kept, most) = (u64::from(keep) + u64::from(daily) + u64::from(weekly), PINS_MAX as u64 / 2);
+    if every_seconds < EVERY_SECONDS_MIN || keep == 0 || kept > most {
+        return invalid(format!(
+            "a schedule must have an interval of at least one minute and keep 1 to {most} snapshots"
+        ));
+    }
+    let schedule = Schedule { every_seconds, keep, daily, weekly };
+    let Some(zone) = zone else {
+        return admin.apply(Command::Snapshot(SnapshotCommand::SetSchedule { volume, schedule: Some(schedule) })).await;
+    };
+    let mut records = Transaction::default();
+    records.set_time_zone(&*admin.current_view().await, ScheduleId::Snapshots(volume), zone.name());
+    admin.apply(NewSchedule::Snapshots { volume, schedule }.with(records).into()).await
 }
 
 async fn flatten(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<Started> {

@@ -19,7 +19,8 @@ async fn handler(_: axum::Extension<Caller>) -> Result<Json<Done>, !> {
 async fn start(limits: &'static Limits) -> SocketAddr {
     let (env, view) = (OsRuntime::current(), Arc::new(MetaState::new(ClusterId(1), false)));
     let api = Routes::new().serve(xsan_api::op::check_volume_key(), handler).into_router(|it| it, |it| it);
-    let site = Site::new(env.clone(), Arc::new(move || Arc::clone(&view)), api, Router::new());
+    let clock = Arc::new(|| xsan_cluster::clock::ClusterTime::of_clock(0));
+    let site = Site::new(env.clone(), Arc::new(move || Arc::clone(&view)), clock, api, Router::new());
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into()).await.expect("a port");
     let address = listener.tcp_address().expect("an address");
     drop(env.spawn("site", accept(env.clone(), listener, Served::Site(Box::new(site), None), limits)));

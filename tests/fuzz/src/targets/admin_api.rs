@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use xsan_admin::cluster::{Cluster, Daemon, SelectVolume};
-use xsan_admin::server::{Admin, Connections};
+use xsan_admin::server::{Admin, serve_connection};
 use xsan_api::Unreadable;
 use xsan_cluster::Done as Doing;
 use xsan_cluster::error::ClusterError;
@@ -241,7 +241,7 @@ fn run(bytes: &[u8]) -> Outcome {
     block_on(async {
         let env = OsRuntime::current();
         let (ours, theirs) = Stream::memory_pair(1 << 20);
-        let task = env.spawn("admin connection", Connections::new(admin(&env, &STATE)).serve(theirs));
+        let task = env.spawn("admin connection", serve_connection(admin(&env, &STATE), theirs));
         let text = exchange(ours, bytes).await;
         task.join().await;
         let codes: Vec<&str> = text.split("HTTP/1.1 ").skip(1).filter_map(|answer| answer.get(..3)).collect();

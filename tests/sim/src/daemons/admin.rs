@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use xsan_admin::server::{Admin, Connections};
+use xsan_admin::server::{Admin, serve_connection};
 use xsan_api::ApiError;
 use xsan_env::Stream;
 
@@ -41,8 +41,8 @@ impl Daemon {
     /// With HTTP/1.0 the response ends with the connection.
     async fn exchange(&self, route: &str, headers: &str, body: &str) -> Option<String> {
         let (mut ours, theirs) = Stream::memory_pair(SOCKET_BYTES);
-        let server = Connections::new(Admin { cluster: self.host.clone(), nbd: Arc::default() });
-        drop(self.env.spawn("admin connection", server.serve(theirs)));
+        let admin = Admin { cluster: self.host.clone(), nbd: Arc::default() };
+        drop(self.env.spawn("admin connection", serve_connection(admin, theirs)));
         let length = body.len();
         let request = format!(
             "{route} HTTP/1.0\r\n{headers}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"

@@ -10,7 +10,8 @@ use crate::run::{Failure, Report, run_one};
 use serde_json::json;
 use std::ops::Range;
 use std::time::Duration;
-use xsan_admin::trash::{self, Deletion};
+use xsan_admin::trash;
+use xsan_api::DeleteVolume;
 use xsan_env::Stream;
 use xsan_gateway::client::Client;
 
@@ -43,7 +44,7 @@ pub fn simulate_full_pool(seed: u64) -> Result<Report, Box<Failure>> {
         for (name, pieces) in [("old", 3 * tenth), ("young", 2 * tenth)] {
             fleet.make_volume(name, 1 << 30).await;
             fill(&mut connect(&fleet, &home, name).await, 0..pieces).await;
-            let how = Deletion { force: true, ..Deletion::default() };
+            let how = DeleteVolume { force: true, ..DeleteVolume::default() };
             trash::delete(&*host, name, how).await.expect("it goes to the trash");
             fleet.env.sleep(LONG).await;
         }
@@ -54,7 +55,7 @@ pub fn simulate_full_pool(seed: u64) -> Result<Report, Box<Failure>> {
         fill(&mut client, 0..4 * tenth).await;
         story.wait_for(LONG, "the oldest volume makes room", || async { !is_trashed("old") }).await;
         fleet.env.sleep(LONG).await;
-        trash::restore(&*host, "young", None).await.expect("its space was not needed");
+        trash::restore(&*host, "young", Default::default()).await.expect("its space was not needed");
 
         fleet.request(&format!("PATCH /v1/options/pool/{POOL}"), json!({ "on-full": "wait" })).await;
         let mut offset = 4 * tenth * PIECE_BYTES;

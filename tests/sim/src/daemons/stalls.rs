@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_admin::trash;
-use xsan_admin::trash::Deletion;
 use xsan_api::ClusterStatus;
+use xsan_api::DeleteVolume;
 use xsan_env::memory::Operation;
 use xsan_types::{DeviceId, SegmentName, ShardId};
 use xsan_wire::node::NodeError;
@@ -122,7 +122,7 @@ impl Story {
     async fn disk_returns_and_frees_what_it_missed(&mut self, machine: &Machine, deleted: &Idle) {
         self.stall(machine).await;
         let host = self.other_than(machine).daemon().expect("it runs").host;
-        let how = Deletion { now: true, ..Deletion::default() };
+        let how = DeleteVolume { now: true, ..DeleteVolume::default() };
         trash::delete(&*host, &deleted.name, how).await.expect("a volume is deleted while a disk stalls");
         machine.storage.mend();
         self.wait_until_online(machine).await;

@@ -10,8 +10,8 @@ use raft_meta::NodeState;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use xsan_admin::trash::Deletion;
 use xsan_admin::{Cluster, trash};
+use xsan_api::DeleteVolume;
 use xsan_cluster::report::Facts;
 use xsan_env::memory::Operation;
 use xsan_env::net::Stream;
@@ -240,12 +240,12 @@ impl Story {
         let (seat, one, other, away) = (self.seat(), self.machine(), self.machine(), self.some_time());
         let name = &seat.volume.name;
         let (Some(one), Some(other)) = (one.daemon(), other.daemon()) else { return "" };
-        let how = Deletion { force: true, ..Deletion::default() };
+        let how = DeleteVolume { force: true, ..DeleteVolume::default() };
         let deleted = trash::delete(&*one.host, name, how).await;
         self.note(|| format!("{name} is deleted, for {away:?}: {deleted:?}"));
         self.fleet.env.sleep(away).await;
         Cluster::catch_up(&*other.host).await;
-        let restored = trash::restore(&*other.host, name, None).await;
+        let restored = trash::restore(&*other.host, name, Default::default()).await;
         self.note(|| format!("{name} is restored: {restored:?}"));
         "after a volume was deleted and restored"
     }

@@ -168,7 +168,7 @@ async fn a_delayed_deletion_by_id_spares_other_volumes_of_that_name() {
         ok(&client, &format!("PATCH /v1/volumes/id:{id}"), json!({ "name": "b" })).await;
         for (route, body) in [("POST /v1/volumes", volume("a")), ("DELETE /v1/volumes/a", json!({}))] {
             ok(&client, route, body).await;
-            let how = crate::trash::Deletion { force: true, with_snapshots: true, now: true };
+            let how = xsan_api::DeleteVolume { force: true, with_snapshots: true, now: true };
             assert!(matches!(crate::trash::delete(&*host, "a", how).await, Err(ClusterError::NoVolume(_))), "{route}");
         }
     });

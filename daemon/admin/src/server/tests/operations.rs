@@ -1,9 +1,10 @@
 //! Requests that race with the rest of the cluster.
 
 use super::*;
-use crate::trash::{Deleted, Deletion, delete};
+use crate::trash::delete;
 use raft_meta::{AckPolicy, NodeState, TrashCommand};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use xsan_api::DeleteVolume;
 use xsan_types::{DeviceId, NodeId, PoolId, Scheme, VolumeId};
 
 #[tokio::test]
@@ -122,6 +123,6 @@ async fn a_purge_succeeds_if_the_leader_deletes_the_volume_first() {
     let (name, ack) = ("v".parse().expect("a name"), Some(AckPolicy::Replicated));
     cluster.apply(&Command::CreateVolume { name, pool: PoolId(1), size: 4096, ack }).expect("created");
     cluster.apply(&TrashCommand::Put { volume: VolumeId(1), now_millis: 0, seconds: 600 }.into()).expect("deleted");
-    let purged = delete(&cluster, "v", Deletion { now: true, ..Deletion::default() }).await;
-    assert_eq!(purged.expect("it is gone"), Deleted::ForGood);
+    let purged = delete(&cluster, "v", DeleteVolume { now: true, ..DeleteVolume::default() }).await;
+    assert_eq!(purged.expect("it is gone"), None);
 }
