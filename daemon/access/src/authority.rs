@@ -58,7 +58,7 @@ fn failed(error: impl fmt::Display) -> ClusterError {
 ///
 /// # Errors
 /// The metadata cannot be changed.
-pub async fn create_if_missing(member: &Member) -> Result<(), ClusterError> {
+pub async fn ensure_authority(member: &Member) -> Result<(), ClusterError> {
     let view = member.view();
     if member.own().is_some() || view.hosts.authority.is_some() {
         return Ok(());

@@ -48,10 +48,7 @@ pub fn describe_some<'a>(
 ) -> Result<ClusterAccess, ClusterError> {
     let names = Names::of(view)?;
     let default = if Settings::of(view)?.deny_by_default { DefaultAccess::Deny } else { DefaultAccess::Allow };
-    let mut volumes = Vec::new();
-    for (name, id) in selected {
-        volumes.push(describe_one(view, &names, name, id)?);
-    }
+    let volumes = selected.map(|(name, id)| describe_one(view, &names, name, id)).collect::<Result<_, _>>()?;
     Ok(ClusterAccess { default, volumes })
 }
 

@@ -30,7 +30,7 @@ pub mod tenants;
 #[cfg(test)]
 mod tests;
 
-pub use authority::{create_if_missing as ensure_authority, parse_public_key};
+pub use authority::{ensure_authority, parse_public_key};
 pub use enforce::enforce;
 pub use gate::Refusal;
 

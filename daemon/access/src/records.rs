@@ -35,18 +35,10 @@ impl Record for Settings {
     const TABLE: Table = Table::AccessSettings;
 }
 
-/// The record of a tenant, without its fields.
-#[derive(Serialize, Deserialize)]
-struct AnyTenant;
-
-impl Record for AnyTenant {
-    const TABLE: Table = Table::Tenants;
-}
-
 impl Settings {
     pub(crate) fn of(view: &MetaState) -> Result<Self, MetaError> {
         // Also if a change of the default has raced with the creation of the first tenant.
-        if view.records::<AnyTenant>(None).next().is_some() {
+        if view.has_tenants() {
             return Ok(Self { deny_by_default: true });
         }
         Ok(view.record(None, SINGLE)?.unwrap_or_default())

@@ -1,8 +1,7 @@
 //! NBD clients and grants (docs/design/security.md#grants).
 
 use crate::cluster::Cluster;
-use crate::commit::transact;
-use crate::handler::{Admin, Answer, Routes, done, found, invalid};
+use crate::handler::{Admin, Answer, Routes, found, invalid};
 use crate::pages::Page;
 use crate::paths::Path;
 use crate::tenants;

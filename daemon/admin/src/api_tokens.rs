@@ -1,7 +1,7 @@
 //! API tokens (docs/design/security.md#remote-administration).
 
-use crate::commit::{transact, transact_secret};
-use crate::handler::{Admin, Answer, Routes, done, found, invalid};
+use crate::commit::transact_secret;
+use crate::handler::{Admin, Answer, Routes, found, invalid};
 use crate::pages::Page;
 use crate::paths::Path;
 use axum::Json;

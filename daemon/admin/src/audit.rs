@@ -1,6 +1,6 @@
 //! Records requests in the audit log, and serves that log and the history of events (docs/design/security.md#audit-log).
 
-use crate::handler::{Admin, Answer, Routes, invalid};
+use crate::handler::{Admin, Answer, Routes};
 use crate::pages::check_limit;
 use axum::Json;
 use axum::body::Body;
@@ -14,12 +14,10 @@ use raft_meta::MetaState;
 use xsan_api::op;
 use xsan_api::operation::Rule;
 use xsan_api::{
-    ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, FORBIDDEN, Origin,
-    PAGE_MAX, Role,
+    ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, FORBIDDEN, Origin, Role,
 };
 use xsan_audit::entries::{LOGIN_PATH, PROTECTED_HOURS};
 use xsan_audit::{Attempt, history, redact};
-use xsan_cluster::ClusterError;
 use xsan_https::routes::admit;
 use xsan_https::{Unauthenticated, response};
 use xsan_types::{ErrorKind, VolumeId};

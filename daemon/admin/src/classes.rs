@@ -12,7 +12,6 @@ use xsan_api::{ClassPlan, NO_CLASS, SetDeviceClass, SetPoolClasses};
 use xsan_cluster::Facts;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
-use xsan_env::blocking::Queue;
 
 /// How long a command waits for nodes to join, and to detect the classes of their disks.
 const DETECTED_WITHIN: Duration = Duration::from_secs(5);

@@ -3,11 +3,11 @@
 use crate::handler::{Admin, Refusal, detached, invalid};
 use crate::lease::leased;
 use crate::paths::Path;
+use axum::Extension;
 use axum::extract::{FromRequestParts, Request};
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::MethodRouter;
-use axum::{Extension, Json};
 use serde_json::Value;
 use xsan_api::client::ADMISSIONS_HEADER;
 use xsan_api::operation::{Guard, Rule};

@@ -45,14 +45,10 @@ pub(super) fn waiting_conversions(volumes: &[xsan_api::VolumeInfo]) -> Option<xs
     ))
 }
 
-/// Whether changes turn encryption on.
-pub(super) fn enables_encryption(changes: &Changes) -> bool {
-    [ENCRYPT, POOL_ENCRYPT, POLICY_ENCRYPT].iter().any(|tag| matches!(changes.get(tag), Some(Some(_))))
-}
-
 /// Refuses changes that turn encryption on while a host lacks the cluster key: writes of its guests would wait.
 pub(super) async fn check_changes(cluster: &dyn Cluster, changes: &Changes) -> Result<(), ClusterError> {
-    if enables_encryption(changes) { cluster.daemon()?.serving.keys().enable().await } else { Ok(()) }
+    let enables = [ENCRYPT, POOL_ENCRYPT, POLICY_ENCRYPT].iter().any(|tag| matches!(changes.get(tag), Some(Some(_))));
+    if enables { cluster.daemon()?.serving.keys().enable().await } else { Ok(()) }
 }
 
 /// Checks that this host can read the source of a copy, and encrypts the target if the source is encrypted.

@@ -1,6 +1,5 @@
 //! Labels and descriptions of volumes and snapshots.
 
-use crate::commit::transact;
 use crate::handler::{Admin, Answer, Routes, find_snapshot, find_volume};
 use crate::paths::Path;
 use axum::Json;

@@ -1,7 +1,6 @@
 //! Targets of notifications, and muted problems (docs/design/notifications.md).
 
-use crate::commit::transact;
-use crate::handler::{Admin, Answer, Routes, done, invalid};
+use crate::handler::{Admin, Answer, Routes};
 use crate::paths::Path;
 use axum::Json;
 use xsan_api::op;

@@ -1,6 +1,6 @@
 //! Storage policies and IOPS reservations (docs/design/scheduling.md).
 
-use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, found, invalid};
+use super::handler::{Admin, Answer, Routes, done, find_policy, find_pool, find_volume, found, invalid};
 use super::{options, redundancy};
 use crate::pages::Page;
 use crate::paths::Path;
@@ -105,11 +105,8 @@ async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Polic
     options::check_supported(&*admin.cluster, &changes).await?;
     let new = Creation { name, object: NewObject::Policy(terms), options: changes };
     let response = named(&crate::commit::preview(&view, &new.clone().into())?, &request.name)?;
-    detached(admin.clone(), async move {
-        crate::commit::commit(&*admin.cluster, new, &response.0).await?;
-        Ok(response)
-    })
-    .await
+    crate::commit::commit(&*admin.cluster, new, &response.0).await?;
+    Ok(response)
 }
 
 async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangePolicy>) -> Answer<Done> {

@@ -1,6 +1,6 @@
 //! Creating, changing and deleting pools.
 
-use super::handler::{Admin, Answer, Routes, detached, done, find_pool, invalid, unavailable};
+use super::handler::{Admin, Answer, Routes, detached, done, find_pool, unavailable};
 use super::{classes, options, reserve};
 use crate::cluster::Cluster;
 use crate::commit::{commit, preview};

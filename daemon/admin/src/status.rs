@@ -19,7 +19,6 @@ use xsan_cluster::Facts;
 use xsan_cluster::maps::node_name;
 use xsan_control::status::{self, Observation};
 use xsan_control::what_if::outlook;
-use xsan_env::blocking::Queue;
 use xsan_types::NodeId;
 
 pub(super) fn routes() -> Routes {

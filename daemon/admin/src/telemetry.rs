@@ -1,7 +1,7 @@
 //! The routes that consoles poll. Their requests share what is fetched from other hosts (docs/design/management.md#telemetry).
 
 use crate::cluster::Daemon;
-use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_device, find_pool, find_volume, invalid, plan};
+use crate::handler::{Admin, Answer, Routes, detached, find_device, find_pool, find_volume, invalid, plan};
 use crate::nodes::find_node;
 use crate::paths::Path;
 use crate::{clients, policies, pools, snapshots, status, trash};
@@ -13,15 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::op;
 use xsan_api::{
-    Caller, Explanation, FailureDomain, Feasibility, History, LibvirtDisk, NodeStatus, Outlook, Overview, PoolStatus,
-    Schemes, TrashedVolume, VolumeActivity, VolumeBackups,
+    Caller, Explanation, Feasibility, History, LibvirtDisk, NodeStatus, Outlook, Overview, PoolStatus, Schemes,
+    TrashedVolume, VolumeActivity, VolumeBackups,
 };
 use xsan_api::{HistoryQuery, SchemesQuery, WhatIfQuery};
 use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_cluster::{ClusterError, Facts};
-use xsan_env::blocking::Queue;
+use xsan_telemetry::Subject;
 use xsan_telemetry::snapshot::Snapshot;
-use xsan_telemetry::{Subject, Telemetry};
 
 pub(super) fn routes() -> Routes {
     Routes::new()

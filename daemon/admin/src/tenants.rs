@@ -1,6 +1,5 @@
 //! Tenants, and the checks that keep them apart (docs/design/security.md#tenants). `paths` checks the names in paths, and `commit` the quota.
 
-use crate::commit::transact;
 use crate::handler::{Admin, Answer, Routes, find_policy, find_pool, invalid};
 use crate::pages::Page;
 use crate::paths::Path;

@@ -1,6 +1,6 @@
 //! Shows the progress of an upgrade, holds the feature version, and finalizes (docs/design/metadata.md#holding-the-feature-version).
 
-use crate::handler::{Admin, Answer, Routes, invalid};
+use crate::handler::{Admin, Answer, Routes};
 use axum::Json;
 use xsan_api::op;
 use xsan_api::{FinalizeUpgrade, UpgradeStatus};

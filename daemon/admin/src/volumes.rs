@@ -1,6 +1,6 @@
 //! Creating, changing and attaching volumes. Deleting is in `trash`.
 
-use super::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid, require};
+use super::handler::{Admin, Answer, Routes, done, find_volume, invalid, require};
 use super::{clients, jobs, options, tenants, trash};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume, volume_bytes};
@@ -8,10 +8,8 @@ use crate::{commit, lease};
 use axum::Json;
 use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, SPACE_RESERVATION, Tag, Target};
 use raft_meta::{
-    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, MetaState, Name, NewObject, ServiceAddress,
-    Term,
+    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, Name, NewObject, ServiceAddress, Term,
 };
-use std::sync::Arc;
 use xsan_access::defaults::Content;
 use xsan_api::op;
 use xsan_api::socket_alias::nbd_socket;
@@ -103,7 +101,6 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     let place = request.address.as_ref().and_then(|asked| service_address(asked).transpose()).transpose()?;
     if let Some(place) = place.as_ref().filter(|_| is_new) {
         admin.cluster.check_address(request.name.clone(), place.clone()).await?;
-        refuse_taken(&admin, place)?;
     }
     // A restore connects by name and token, so it would write its backup to a volume that has taken both.
     if request.incomplete.as_ref().is_some_and(|mark| crate::jobs::has_token(&view, mark.token)) {
@@ -112,12 +109,9 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     let mark = request.incomplete.map(|asked| super::incomplete::requested(&admin, asked)).transpose()?;
     let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
     let creation = Creation { name, object, options: changes };
-    detached(admin.clone(), async move {
-        let grants = request.address.map(|asked| asked.grants).unwrap_or_default();
-        let new = NewVolume { creation, content, grants, backup: None, labels: request.labels };
-        Ok(Json(new.create(&*admin.cluster).await?))
-    })
-    .await
+    let grants = request.address.map(|asked| asked.grants).unwrap_or_default();
+    let new = NewVolume { creation, content, grants, backup: None, labels: request.labels };
+    Ok(Json(new.create(&*admin.cluster).await?))
 }
 
 /// Parses the address of a request.
@@ -130,13 +124,6 @@ fn service_address(asked: &SetAddress) -> Result<Option<ServiceAddress>, Cluster
         return invalid(text);
     }
     Ok(Some(place))
-}
-
-/// Refuses an address that is in use, before a volume is created for it. The metadata catches a concurrent request.
-fn refuse_taken(admin: &Admin, place: &ServiceAddress) -> Result<(), ClusterError> {
-    let view = admin.cluster.view();
-    let taken = view.addresses.iter().find(|(_, record)| record.place.address == place.address);
-    taken.map_or(Ok(()), |(volume, _)| Err(MetaError::AddressTaken(*volume).into()))
 }
 
 async fn set_address(admin: Admin, Path(name): Path<String>, Json(request): Json<SetAddress>) -> Answer<Done> {

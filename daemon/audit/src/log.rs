@@ -3,7 +3,7 @@
 use crate::entries::{Entries, is_handover};
 use crate::file::LogFile;
 use crate::redact::{PIECE_BYTES_MAX, clean};
-use crate::replication::{self, Audit, Replica, Reply};
+use crate::replication::{self, Audit, BATCH, Reply};
 use raft_meta::Consensus;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use xsan_api::{AuditEntry, AuditPage, AuditQuery, AuditResult, Role};
 use xsan_cluster::Member;
 use xsan_cluster::maps::node_name;
 use xsan_env::Mutex;
+use xsan_types::NodeId;
 
 /// A host records this many refusals of each role and result per interval, and counts the rest.
 const REFUSALS_MAX: u64 = 20;
@@ -26,6 +27,9 @@ const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 const SETTLE: Duration = Duration::from_secs(2);
 /// The pause before a failed comparison is repeated doubles up to this.
 const RETRY_MAX: Duration = Duration::from_secs(60);
+/// How many nodes a comparison tries.
+const PARTNERS_MAX: usize = 4;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 type RefusalKind = (Option<Role>, AuditResult);
 
@@ -119,7 +123,7 @@ impl AuditLog {
     pub async fn page(&self, query: &AuditQuery) -> AuditPage {
         let mut warnings = Vec::new();
         if query.before.is_none() && replication::has_peers(&self.member) {
-            let compared = self.member.env.timeout(COMPARE_TIMEOUT, replication::reconcile(self)).await;
+            let compared = self.member.env.timeout(COMPARE_TIMEOUT, self.reconcile()).await;
             if compared.flatten().is_none() {
                 warnings.push("no other node confirmed this copy of the log, so entries may be missing".to_owned());
             }
@@ -179,7 +183,7 @@ impl AuditLog {
         loop {
             revisions.borrow_and_update();
             let expected = successor();
-            let is_equal = replication::reconcile(&*self).await == expected;
+            let is_equal = self.reconcile().await == expected;
             let changed = async {
                 while successor() == expected {
                     tokio::select! {
@@ -209,15 +213,31 @@ impl AuditLog {
     pub(crate) async fn save(self: Arc<Self>) {
         self.file.follow(&self.member.env, self.revisions.subscribe(), |saved| self.entries.lock().since(saved)).await;
     }
-}
 
-impl Replica for AuditLog {
-    fn member(&self) -> &Member {
-        &self.member
+    /// Exchanges missing entries with the first node of the ring that responds, and returns that node.
+    async fn reconcile(&self) -> Option<NodeId> {
+        for node in replication::ring(&self.member).into_iter().take(PARTNERS_MAX) {
+            if self.exchange(node).await.is_some() {
+                return Some(node);
+            }
+        }
+        None
     }
 
-    fn read<T>(&self, read: impl FnOnce(&Entries) -> T) -> T {
-        read(&self.entries.lock())
+    async fn exchange(&self, node: NodeId) -> Option<()> {
+        let call = |request: Audit| async move { self.member.call(node, &request, REQUEST_TIMEOUT).await };
+        let digest = self.entries.lock().digest();
+        let Reply::Versions(theirs) = call(Audit::Compare(digest)).await? else { return Some(()) };
+        let (send, fetch) = self.entries.lock().difference(theirs);
+        for ids in fetch.chunks(BATCH) {
+            let Reply::Entries(entries) = call(Audit::Fetch(ids.to_vec())).await? else { return None };
+            self.merge(entries);
+        }
+        for ids in send.chunks(BATCH) {
+            let entries = replication::batch(&self.entries.lock(), ids);
+            call(Audit::Store(entries)).await?;
+        }
+        Some(())
     }
 
     fn merge(&self, new: Vec<AuditEntry>) {

@@ -56,7 +56,7 @@ pub fn pieces(parameters: &str) -> (Vec<String>, bool) {
     let text = clean(parameters, PIECES_MAX * PIECE_BYTES_MAX);
     let (mut pieces, mut rest) = (Vec::new(), text.as_str());
     loop {
-        let limit = (0..=rest.len().min(PIECE_BYTES_MAX)).rfind(|at| rest.is_char_boundary(*at)).unwrap_or(0);
+        let limit = rest.floor_char_boundary(PIECE_BYTES_MAX);
         let comma = rest[..limit].rfind(',').filter(|_| limit < rest.len());
         let (piece, more) = rest.split_at(comma.map_or(limit, |at| at + 1));
         pieces.push(piece.to_owned());

@@ -6,17 +6,13 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use raft_meta::NodeState;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
 use xsan_api::AuditEntry;
 use xsan_cluster::Member;
 use xsan_cluster::maps::answers;
 use xsan_types::NodeId;
 
 /// Entries in one request or response.
-const BATCH: usize = 128;
-/// How many nodes a comparison tries.
-const PARTNERS_MAX: usize = 4;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const BATCH: usize = 128;
 
 /// A request about the audit log.
 #[derive(Serialize, Deserialize)]
@@ -39,13 +35,6 @@ pub enum Reply {
     Versions(Vec<Version>),
     /// Those of the requested entries that still exist.
     Entries(Vec<AuditEntry>),
-}
-
-/// This host's entries.
-pub(crate) trait Replica: Sync {
-    fn member(&self) -> &Member;
-    fn read<T>(&self, read: impl FnOnce(&Entries) -> T) -> T;
-    fn merge(&self, new: Vec<AuditEntry>);
 }
 
 /// The first [`BATCH`] of these entries.
@@ -76,31 +65,4 @@ pub(crate) async fn broadcast(member: &Member, entry: AuditEntry) {
         calls.push(member.call(node, &request, STORE_TIMEOUT));
     }
     while let Some(None) = calls.next().await {}
-}
-
-/// Exchanges missing entries with the first node of the ring that responds, and returns that node.
-pub(crate) async fn reconcile(replica: &impl Replica) -> Option<NodeId> {
-    for node in ring(replica.member()).into_iter().take(PARTNERS_MAX) {
-        if exchange(replica, node).await.is_some() {
-            return Some(node);
-        }
-    }
-    None
-}
-
-async fn exchange(replica: &impl Replica, node: NodeId) -> Option<()> {
-    let member = replica.member();
-    let compare = Audit::Compare(replica.read(Entries::digest));
-    let Reply::Versions(theirs) = member.call(node, &compare, REQUEST_TIMEOUT).await? else { return Some(()) };
-    let (send, fetch) = replica.read(|entries| entries.difference(theirs));
-    for ids in fetch.chunks(BATCH) {
-        let reply = member.call(node, &Audit::Fetch(ids.to_vec()), REQUEST_TIMEOUT).await?;
-        let Reply::Entries(entries) = reply else { return None };
-        replica.merge(entries);
-    }
-    for ids in send.chunks(BATCH) {
-        let store = Audit::Store(replica.read(|entries| batch(entries, ids)));
-        member.call(node, &store, REQUEST_TIMEOUT).await?;
-    }
-    Some(())
 }

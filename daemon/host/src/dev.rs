@@ -7,27 +7,16 @@ use crate::embedded::{EmbeddedNode, EmbeddedNodes};
 use crate::host::Host;
 use crate::parts::{HostOptions, Parts};
 use crate::settings::Settings;
-use lsm_block::Tuning;
 use raft_meta::format::FEATURE_VERSION;
-use raft_meta::{Command, MetaState, NodeState, Outcome};
-use std::path::{Path, PathBuf};
+use raft_meta::{Command, NodeState};
+use std::path::PathBuf;
 use std::sync::Arc;
-use xsan_admin::cluster::{Cluster, SelectVolume};
 use xsan_admin::pools::create_pool;
-use xsan_audit::AuditLog;
-use xsan_cluster::events::Events;
-use xsan_cluster::report::{Facts, Reports};
-use xsan_cluster::{ClusterError, Done};
-use xsan_env::os_disk::Backend;
-use xsan_env::runtime::BoxFuture;
-use xsan_env::{BufPool, Env, Registry};
-use xsan_gateway::server::Server as Gateway;
-use xsan_scheduler::Scheduler;
-use xsan_serving::{Serving, VolumeManager};
+use xsan_cluster::ClusterError;
+use xsan_env::Env;
 use xsan_storage::Storage;
 use xsan_storage::files::{lock_directory, share_of_space};
 use xsan_storage::memory::Budget;
-use xsan_telemetry::Telemetry;
 
 /// How a development cluster is made or reopened.
 #[derive(Clone, Debug, Default)]

@@ -2,7 +2,7 @@
 //! (docs/design/management.md#the-development-cluster).
 
 use raft_meta::MetaState;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use xsan_cluster::events::News;
 use xsan_cluster::peers::Peers;

@@ -38,62 +38,48 @@ pub struct Settings {
     /// The machine's name: nodes of one machine fail together.
     pub host: String,
     /// The machine's rack.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
     /// The rack's zone.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// Where nodes are listened for.
     pub listen: SocketAddr,
     /// Where other nodes reach this one, `host:port`.
     pub address: String,
     /// Where NBD is served over TCP; on the unix socket `nbd.sock` in any case.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nbd: Option<SocketAddr>,
     /// Connections over TCP from one machine may write to a volume side by side.
     #[serde(default)]
     pub nbd_multi_conn: bool,
     /// Where Prometheus finds `/metrics`, and nothing else, over TCP; on `admin.sock` in any case.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics_listen: Option<SocketAddr>,
     /// Where the admin API and the console are served over HTTPS.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin_listen: Option<SocketAddr>,
     /// Further names for the certificate that the cluster's CA issues for `admin_listen`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub admin_names: Vec<String>,
     /// A PEM certificate chain to use in place of that certificate.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin_certificate: Option<PathBuf>,
     /// The PEM private key of `admin_certificate`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin_key: Option<PathBuf>,
     /// The interface that service addresses are put on, if their volume names none; by default the one in their subnet.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service_interface: Option<String>,
     /// Mode of the NBD socket, octal.
     #[serde(default = "default_socket_mode")]
     pub socket_mode: String,
     /// Group of the NBD socket.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket_group: Option<String>,
     /// Block devices or files for data; not named: `device.img` in the node's directory. An empty list: none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub devices: Option<Vec<PathBuf>>,
     /// The file with the cluster key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
     /// A program that prints the cluster key, and its arguments.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_command: Option<Vec<String>>,
     /// Threads that serve I/O; 0 is one for each available CPU.
     #[serde(default)]
     pub workers: usize,
     /// Memory for blocks that guests have read, for example `4GiB`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block_cache: Option<String>,
     /// The limit for index caches, shard locations, open segments and index deltas together, for example `8GiB`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_budget: Option<String>,
 }
 
@@ -104,30 +90,9 @@ fn default_socket_mode() -> String {
 impl Settings {
     /// Those of a new node: all else is as in a file that does not say it.
     pub fn new(name: &str, host: &str, listen: SocketAddr, address: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            host: host.to_owned(),
-            rack: None,
-            zone: None,
-            listen,
-            address: address.to_owned(),
-            nbd: None,
-            nbd_multi_conn: false,
-            metrics_listen: None,
-            admin_listen: None,
-            admin_names: Vec::new(),
-            admin_certificate: None,
-            admin_key: None,
-            service_interface: None,
-            socket_mode: default_socket_mode(),
-            socket_group: None,
-            devices: None,
-            key_file: None,
-            key_command: None,
-            workers: 0,
-            block_cache: None,
-            memory_budget: None,
-        }
+        let required = [("name", name), ("host", host), ("listen", &listen.to_string()), ("address", address)];
+        let required = toml::Table::from_iter(required.map(|(key, value)| (key.to_owned(), value.into())));
+        required.try_into().expect("the other settings have defaults")
     }
 
     /// Those of `path`, with everything checked that can be checked without the system.
@@ -326,31 +291,22 @@ mod tests {
 
     #[test]
     fn settings_are_read_back_and_mistakes_are_named() {
-        let dir = tempdir();
-        let path = dir.join(FILE);
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join(FILE);
         let settings = Settings {
-            name: "n1".into(),
-            host: "h1".into(),
             rack: Some("r1".into()),
-            zone: None,
-            listen: "127.0.0.1:7400".parse().expect("an address"),
-            address: "h1:7400".into(),
-            nbd: None,
-            nbd_multi_conn: false,
             metrics_listen: Some("127.0.0.1:7401".parse().expect("an address")),
             admin_listen: Some("127.0.0.1:7443".parse().expect("an address")),
             admin_names: vec!["h1.example.org".into()],
             admin_certificate: Some("/etc/xsan/chain.pem".into()),
             admin_key: Some("/etc/xsan/key.pem".into()),
             service_interface: Some("eth1".into()),
-            socket_mode: "660".into(),
-            socket_group: None,
             devices: Some(vec!["/dev/sdb".into()]),
             key_file: Some("/etc/xsan/cluster.key".into()),
-            key_command: None,
             workers: 2,
             block_cache: Some("1GiB".into()),
             memory_budget: Some("2GiB".into()),
+            ..Settings::new("n1", "h1", "127.0.0.1:7400".parse().expect("an address"), "h1:7400")
         };
         settings.write(&path).expect("written");
         assert_eq!(Settings::read(&path).expect("read"), settings);
@@ -365,7 +321,6 @@ mod tests {
             let error = Settings::read(&path).expect_err("refused").to_string();
             assert!(error.contains(reported) && error.contains(FILE), "{error}");
         }
-        std::fs::remove_dir_all(dir).expect("removed");
     }
 
     #[test]
@@ -399,11 +354,5 @@ mod tests {
     fn a_block_cache_without_its_unit_or_larger_than_the_machine_is_refused() {
         let is_taken = [0, 512, 128 << 20, 1 << 50].map(|bytes| check_block_cache(bytes).is_ok());
         assert_eq!(is_taken, [true, false, true, false]);
-    }
-
-    fn tempdir() -> PathBuf {
-        let dir = std::env::temp_dir().join(format!("xsan-settings-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("made");
-        dir
     }
 }

@@ -11,15 +11,11 @@ use crate::cluster::Cluster;
 use crate::commit::{commit, preview};
 use locks::locked;
 use raft_meta::register::PINS_MAX;
-use raft_meta::{
-    Batch, Command, MetaError, MetaState, Name, NewSchedule, Outcome, Schedule, ScheduleId, Snapshot, SnapshotCommand,
-    Transaction, Volume,
-};
+use raft_meta::{Batch, Command, MetaError, MetaState, Name, Snapshot, SnapshotCommand, Transaction, Volume};
 use std::collections::BTreeSet;
 use xsan_api::text::name_of_time;
 use xsan_api::{CreatedSnapshot, DeleteVolume, Done, Labels, RolledBack};
 use xsan_cluster::error::ClusterError;
-use xsan_cluster::zone::Zone;
 use xsan_types::{ErrorKind, VolumeId};
 
 /// A snapshot, by name: `VOLUME@SNAPSHOT`.

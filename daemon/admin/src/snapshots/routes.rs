@@ -156,7 +156,7 @@ async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Jso
     };
     let mut records = Transaction::default();
     records.set_time_zone(&*admin.current_view().await, ScheduleId::Snapshots(volume), zone.name());
-    admin.apply(NewSchedule::Snapshots { volume, schedule }.with(records).into()).await
+    admin.apply(NewSchedule::Snapshots { volume, schedule }.with(records)).await
 }
 
 async fn flatten(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<Started> {

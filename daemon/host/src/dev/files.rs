@@ -9,10 +9,9 @@ use std::sync::Arc;
 use xsan_cluster::ClusterError;
 use xsan_env::{Directory, Env};
 use xsan_node::format::DEVICE_BYTES_MIN;
-use xsan_node::{DeviceIdentity, Node, NodeOpenError};
+use xsan_node::{DeviceIdentity, NodeOpenError};
 use xsan_storage::Storage;
 use xsan_types::{ClusterId, DeviceId, NodeId};
-use xsan_wire::node::{DeviceStatus, NodeApi};
 
 /// Opens or creates a metadata group of one voter. The single log of an earlier release becomes such a group.
 pub(super) async fn open_metadata(env: &Env, dir: &Path) -> Result<RaftGroup, ClusterError> {

@@ -9,7 +9,6 @@ use raft_meta::NodeState;
 use std::sync::{Arc, Weak};
 use xsan_admin::cluster::Daemon;
 use xsan_admin::disks::{AddDisk, ScanDisks};
-use xsan_cluster::Member;
 use xsan_cluster::budget::SpaceBudget;
 use xsan_cluster::connectivity::LinkProber;
 use xsan_cluster::connectivity::links::MetaService;
@@ -22,7 +21,6 @@ use xsan_env::runtime::BoxFuture;
 use xsan_serving::Serving;
 use xsan_serving::departure::Departure;
 use xsan_serving::protocol::Reply;
-use xsan_storage::Devices;
 use xsan_storage::metadata_copy::CopyBarrier;
 use xsan_types::NodeId;
 use xsan_wire::node::NodeApi;
@@ -92,7 +90,7 @@ pub(super) fn services(
     storage: Arc<dyn NodeApi>,
 ) -> Services {
     let consensus = Arc::clone(&membership.member.consensus);
-    let join = FenceService { consensus: Arc::clone(&consensus), others: admitter(host, daemon) };
+    let join = FenceService { others: admitter(host, daemon) };
     // A node that this replica has not heard of yet has a certificate all the same.
     let admission =
         move |node: NodeId| consensus.view().nodes.get(&node).is_none_or(|node| node.state != NodeState::Removed);

@@ -49,7 +49,7 @@ impl Host {
         gate.pass(env, Step::Metadata).await;
         if is_alone {
             // To the new leader.
-            self.membership.send_heartbeat(self.daemon.devices.silent_for(), true);
+            self.membership.send_heartbeat(self.daemon.devices.silent_for(), true, None);
         }
         abort_all(&self.tasks);
         self.follower.end();

@@ -304,7 +304,7 @@ async fn propose_node(consensus: &dyn Consensus, name: &Name, command: Command) 
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::CLUSTER;
+    use super::super::tests::{CLUSTER, candidacy};
     use super::*;
     use raft_meta::{MetaState, TokenRecord};
     use std::sync::Mutex;
@@ -351,21 +351,6 @@ mod tests {
 
         fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
             unreachable!("nobody asks for one")
-        }
-    }
-
-    fn candidacy(secret_hash: [u8; 32]) -> Candidacy {
-        Candidacy {
-            token: Some(ShownToken { number: 1, secret_hash }),
-            now_millis: 10,
-            name: "a".parse().expect("a name"),
-            host: "a".parse().expect("a name"),
-            rack: None,
-            zone: None,
-            address: "a:7400".into(),
-            public_key: vec![1],
-            replica: 5,
-            replaces: false,
         }
     }
 

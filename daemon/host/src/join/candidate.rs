@@ -1,10 +1,10 @@
 //! A host that joins with a token.
 
 use super::callback::no_answer;
-use super::identity::{Identity, write_secret};
+use super::identity::{Identity, SECRET_MODE};
 use super::messages::{Admitted, JoinAnswer, JoinRequest, WitnessRequest};
 use super::new_disks::NewDisks;
-use super::{Mute, Named, Place, begin, discard, meta_directory, named, refused, write_settings};
+use super::{Mute, Place, begin, discard, meta_directory, refused, write_settings};
 use raft_meta::format::FEATURE_VERSION;
 use raft_meta::{FormatError, GroupOptions, RaftGroup, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -75,7 +75,7 @@ pub async fn join(
     let _lock = begin(env, place).await?;
     let mut joining = joining_key(&place.dir)?;
     let cluster = token.cluster();
-    let mut disks = NewDisks::open(env, place, Some(cluster), joining.node).await?;
+    let mut disks = NewDisks::open(env, place, Some(cluster), joining.node.map(|node| (cluster, node))).await?;
     if replaces && !is_witness && disks.makes_file() && place.device_bytes.is_none() {
         return Err(refused(format!(
             "no disk was specified, so the data of {} would go into a file in {}. Specify its data disks or blank disks with \
@@ -85,15 +85,14 @@ pub async fn join(
         )));
     }
     let replica = joining_replica(env, &place.dir, cluster).await?;
-    let Named { name, host, rack, zone } = named(&place.settings)?;
     let request = JoinRequest {
         version: 1,
         number: token.number(),
         secret: token.secret(),
-        name,
-        host,
-        rack,
-        zone,
+        name: place.settings.name.parse()?,
+        host: place.settings.host.parse()?,
+        rack: place.settings.rack.as_deref().map(str::parse).transpose()?,
+        zone: place.settings.zone.as_deref().map(str::parse).transpose()?,
         address: place.settings.address.clone(),
         public_key: joining.public.clone(),
         replica: replica.0,
@@ -122,7 +121,7 @@ pub async fn join(
     };
     // Before this host counts as a member: until then the same command can be given again.
     find_others(env, &identity).await?;
-    disks.format(cluster, admitted.node, &admitted.devices, admitted.blank_stamp).await?;
+    disks.format(cluster, admitted.node, &admitted.devices, admitted.blank_stamp, || Ok(())).await?;
     write_settings(place)?;
     identity.write(&place.dir)?;
     discard(&place.dir.join(JOINING_FILE))?;
@@ -213,7 +212,11 @@ pub(super) fn joining_key(dir: &Path) -> Result<Joining, ClusterError> {
 
 impl Joining {
     fn write(&self, dir: &Path) -> Result<(), ClusterError> {
-        write_secret(&dir.join(JOINING_FILE), &serde_json::to_vec(self).unwrap_or_default())
+        xsan_storage::files::replace(
+            &dir.join(JOINING_FILE),
+            &serde_json::to_vec(self).unwrap_or_default(),
+            SECRET_MODE,
+        )
     }
 }
 
@@ -285,26 +288,9 @@ mod tests {
         let cut_off = member(&env, &ca, refusal(true)).await;
         let refusing = member(&env, &ca, refusal(false)).await;
         let open = member(&env, &ca, JoinAnswer::Admitted(admitted)).await;
-        let request = JoinRequest {
-            version: 1,
-            number: token.number(),
-            secret: token.secret(),
-            name: "a".parse().expect("a name"),
-            host: "a".parse().expect("a name"),
-            rack: None,
-            zone: None,
-            address: "a:7400".into(),
-            public_key: vec![1],
-            replica: 5,
-            replaces: false,
-            devices: 1,
-            metadata_version: FEATURE_VERSION,
-            brought: Vec::new(),
-            accept_data_loss: false,
-        };
         let ask = async |peers: &[&String]| {
             let peers: Vec<String> = peers.iter().map(|&peer| peer.clone()).collect();
-            ask_peers(&env, &token, &peers, &request).await.map(|admitted| admitted.node)
+            ask_peers(&env, &token, &peers, &()).await.map(|admitted| admitted.node)
         };
         assert_eq!(ask(&[&cut_off, &open]).await.expect("admitted"), NodeId(7));
         let error = ask(&[&refusing, &open]).await.expect_err("refused").to_string();

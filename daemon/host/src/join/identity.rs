@@ -11,6 +11,8 @@ use xsan_wire::Tls;
 
 /// Name of the file in a node's directory.
 pub const FILE: &str = xsan_api::node_dir::IDENTITY_FILE;
+/// The mode of a file with a key.
+pub(super) const SECRET_MODE: u32 = 0o600;
 
 /// A member's identity. The key never leaves the host.
 #[derive(Clone, Serialize, Deserialize)]
@@ -51,12 +53,14 @@ impl Identity {
         })
     }
 
-    /// The identity that `text` says.
-    ///
-    /// # Errors
-    /// It is none.
+    /// Parses the content of the file.
     pub fn parse(text: &[u8]) -> Result<Self, serde_json::Error> {
         serde_json::from_slice(text)
+    }
+
+    /// The content of the file, including the key.
+    pub fn text(&self) -> Vec<u8> {
+        serde_json::to_vec_pretty(self).unwrap_or_default()
     }
 
     /// Makes the node of `dir` a member, durably.
@@ -64,12 +68,7 @@ impl Identity {
     /// # Errors
     /// The operating system's.
     pub fn write(&self, dir: &Path) -> Result<(), ClusterError> {
-        write_secret(&dir.join(FILE), &self.text())
-    }
-
-    /// The text that says it, with its key.
-    pub fn text(&self) -> Vec<u8> {
-        serde_json::to_vec_pretty(self).unwrap_or_default()
+        xsan_storage::files::replace(&dir.join(FILE), &self.text(), SECRET_MODE)
     }
 
     /// Its TLS.
@@ -80,12 +79,4 @@ impl Identity {
         Tls::new(env, self.cluster, &self.authority, &self.certificate, &self.key)
             .map_err(|error| ClusterError::Invalid(format!("{FILE}: {error}")))
     }
-}
-
-/// Replaces a file that only its owner may read, durably.
-///
-/// # Errors
-/// The operating system's.
-pub fn write_secret(path: &Path, bytes: &[u8]) -> Result<(), ClusterError> {
-    xsan_storage::files::replace(path, bytes, 0o600)
 }

@@ -26,8 +26,7 @@ use identity::Identity;
 use new_disks::NewDisks;
 use raft_meta::raft::format::{RAFT_SNAPSHOT_FILE, decode_raft_snapshot};
 use raft_meta::{
-    Authority, Candidacy, Command, Consensus, GroupOptions, MetaState, Name, Outcome, RaftGroup, RaftTransport,
-    ReplicaId,
+    Authority, Candidacy, Command, Consensus, GroupOptions, MetaState, Outcome, RaftGroup, RaftTransport, ReplicaId,
 };
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -79,6 +78,12 @@ impl RaftTransport for Mute {
     fn send(&self, _to: ReplicaId, _message: Vec<u8>) {}
 }
 
+/// The flags that give a node this location.
+fn location_flags(host: &str, rack: Option<&str>, zone: Option<&str>) -> String {
+    let flags = [("host", Some(host)), ("rack", rack), ("zone", zone)];
+    Vec::from_iter(flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag} {}", value?)))).join(" ")
+}
+
 fn refused(reason: impl std::fmt::Display) -> ClusterError {
     ClusterError::Join(reason.to_string())
 }
@@ -91,7 +96,7 @@ fn refused(reason: impl std::fmt::Display) -> ClusterError {
 pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Result<JoinToken, ClusterError> {
     let _lock = begin(env, place).await?;
     let node = NodeId(1);
-    let mut disks = NewDisks::open_after(env, place, None, earlier_cluster(&place.dir).zip(Some(node))).await?;
+    let mut disks = NewDisks::open(env, place, None, earlier_cluster(&place.dir).zip(Some(node))).await?;
     // A cluster whose making was cut short has no member. Its replica goes last, because it identifies those disks.
     disks.forget_earlier().await?;
     discard(&place.dir.join("meta"))?;
@@ -102,24 +107,21 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
     let group = RaftGroup::create(env, files, Arc::new(Mute), GroupOptions::default(), node, genesis).await?;
     let authority = Authority { certificate: ca.certificate_pem().to_owned(), key: ca.key_pem() };
     let certificate = ca.issue(node, key.public()).map_err(refused)?;
-    let Named { name, host, rack, zone } = named(&place.settings)?;
     let candidacy = Candidacy {
         token: None,
         now_millis: env.wall_millis(),
-        name,
-        host,
-        rack,
-        zone,
+        name: place.settings.name.parse()?,
+        host: place.settings.host.parse()?,
+        rack: place.settings.rack.as_deref().map(str::parse).transpose()?,
+        zone: place.settings.zone.as_deref().map(str::parse).transpose()?,
         address: place.settings.address.clone(),
         public_key: key.public().to_vec(),
         replica: group.replica().0,
         replaces: false,
     };
     group.propose(Command::SetAuthority(authority)).await?;
-    let Outcome::Node(admitted) = group.propose(Command::AdmitNode(candidacy)).await? else {
-        return Err(ClusterError::Invalid("the metadata returned an unexpected result".into()));
-    };
-    assert_eq!(admitted, node, "the first node of a cluster");
+    let admitted = group.propose(Command::AdmitNode(candidacy)).await?;
+    assert_eq!(admitted, Outcome::Node(node), "the first node of a cluster");
     let token = xsan_admin::nodes::new_token(env, &group, env.wall_millis(), TOKEN_FOR, uses).await?;
     group.close().await;
     let identity = Identity {
@@ -130,9 +132,7 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
         key: key.pem(),
         peers: BTreeMap::new(),
     };
-    disks
-        .format_then(cluster, node, &[], 0, || write_settings(place).and_then(|()| identity.write(&place.dir)))
-        .await?;
+    disks.format(cluster, node, &[], 0, || write_settings(place).and_then(|()| identity.write(&place.dir))).await?;
     Ok(token)
 }
 
@@ -165,23 +165,6 @@ fn write_settings(Place { dir, settings, .. }: &Place) -> Result<(), ClusterErro
     if Settings::read(&file).is_ok_and(|stored| stored == *settings) { Ok(()) } else { settings.write(&file) }
 }
 
-struct Named {
-    name: Name,
-    host: Name,
-    rack: Option<Name>,
-    zone: Option<Name>,
-}
-
-fn named(settings: &Settings) -> Result<Named, ClusterError> {
-    let optional = |text: &Option<String>| text.as_deref().map(str::parse).transpose();
-    Ok(Named {
-        name: settings.name.parse()?,
-        host: settings.host.parse()?,
-        rack: optional(&settings.rack)?,
-        zone: optional(&settings.zone)?,
-    })
-}
-
 pub(crate) async fn meta_directory(env: &Env, dir: &Path) -> Result<xsan_env::file::OsDirectory, ClusterError> {
     let path = dir.join("meta");
     let files = xsan_env::file::OsDirectory::open(env, &path).await;
@@ -210,11 +193,26 @@ mod tests {
         Place { dir: dir.to_owned(), settings, device_bytes: None, sharers: 1, backend: Backend::Auto }
     }
 
+    pub(super) fn candidacy(secret_hash: [u8; 32]) -> Candidacy {
+        Candidacy {
+            token: Some(raft_meta::ShownToken { number: 1, secret_hash }),
+            now_millis: 10,
+            name: "a".parse().expect("a name"),
+            host: "a".parse().expect("a name"),
+            rack: None,
+            zone: None,
+            address: "a:7400".into(),
+            public_key: vec![1],
+            replica: 5,
+            replaces: false,
+        }
+    }
+
     #[tokio::test]
     async fn who_waited_for_the_lock_sees_what_was_made_meanwhile() {
         let env = OsRuntime::current();
-        let dir = std::env::temp_dir().join(format!("xsan-join-{}", std::process::id()));
-        let place = place(&dir);
+        let dir = tempfile::tempdir().expect("a directory");
+        let place = place(dir.path());
         let lock = begin(&env, &place).await.expect("free");
         let first = async {
             env.sleep(Duration::from_millis(100)).await;
@@ -226,11 +224,10 @@ mod tests {
                 key: String::new(),
                 peers: BTreeMap::new(),
             };
-            identity.write(&dir).expect("written");
+            identity.write(dir.path()).expect("written");
             drop(lock);
         };
         let (second, ()) = futures::join!(begin(&env, &place), first);
         assert!(matches!(second, Err(ClusterError::Member(_))), "{second:?}");
-        std::fs::remove_dir_all(dir).expect("removed");
     }
 }

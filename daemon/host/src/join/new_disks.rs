@@ -52,16 +52,6 @@ impl<'a> NewDisks<'a> {
         env: &'a Env,
         place: &'a Place,
         cluster: Option<ClusterId>,
-        before: Option<NodeId>,
-    ) -> Result<Self, ClusterError> {
-        Self::open_after(env, place, cluster, cluster.zip(before)).await
-    }
-
-    /// As [`NewDisks::open`], after an attempt to become that node of any cluster.
-    pub(super) async fn open_after(
-        env: &'a Env,
-        place: &'a Place,
-        cluster: Option<ClusterId>,
         before: Option<(ClusterId, NodeId)>,
     ) -> Result<Self, ClusterError> {
         let buffers = BufPool::new(0, 4 << 20);
@@ -136,18 +126,8 @@ impl<'a> NewDisks<'a> {
 
     /// Makes the blank ones devices: under new ids, or under those that the node takes over and has no disk for. Of these the
     /// largest comes first, and their disks get `stamp`. After an error they are blank again, so that the command can be repeated.
+    /// That includes an error of `finish`.
     pub(super) async fn format(
-        self,
-        cluster: ClusterId,
-        node: NodeId,
-        taken: &[DeviceId],
-        stamp: u64,
-    ) -> Result<(), ClusterError> {
-        self.format_then(cluster, node, taken, stamp, || Ok(())).await
-    }
-
-    /// As [`NewDisks::format`], and also undone if `finish` fails.
-    pub(super) async fn format_then(
         mut self,
         cluster: ClusterId,
         node: NodeId,
@@ -250,36 +230,35 @@ mod tests {
     #[tokio::test]
     async fn disks_of_a_join_that_was_cut_short_are_taken_again_and_no_others() {
         let env = OsRuntime::current();
-        let dir = std::env::temp_dir().join(format!("xsan-new-disks-{}", std::process::id()));
-        std::fs::create_dir_all(&dir).expect("made");
+        let scratch = tempfile::tempdir().expect("a directory");
+        let dir = scratch.path();
         let paths = [dir.join("a"), dir.join("b")];
         for path in &paths {
             std::fs::File::create(path).and_then(|file| file.set_len(64 << 20)).expect("a blank file");
         }
-        let mut place = place(&dir);
+        let mut place = place(dir);
         let open = async |place: &Place, node: Option<(ClusterId, NodeId)>| {
-            let (cluster, node) = node.unzip();
-            let disks = NewDisks::open(&env, place, cluster, node).await;
+            let disks = NewDisks::open(&env, place, node.map(|(cluster, _)| cluster), node).await;
             disks.map(|disks| disks.named.iter().map(|new| new.known).collect())
         };
         let node = Some((CLUSTER, NodeId(7)));
         // The first was formatted, then the host lost power.
         place.settings.devices = Some(paths[..1].to_vec());
         let first = NewDisks::open(&env, &place, None, None).await.expect("blank");
-        first.format(CLUSTER, NodeId(7), &[DeviceId(5)], 0).await.expect("formatted");
+        first.format(CLUSTER, NodeId(7), &[DeviceId(5)], 0, || Ok(())).await.expect("formatted");
         place.settings.devices = Some(paths.to_vec());
         for other in [None, Some((CLUSTER, NodeId(8))), Some((ClusterId(2), NodeId(7)))] {
             let refused: Result<Vec<_>, _> = open(&place, other).await;
             assert!(matches!(refused, Err(ClusterError::Used(_))), "{refused:?}");
         }
         assert_eq!(open(&place, node).await.expect("its own"), [Some(DeviceId(5)), None]);
-        let again = NewDisks::open(&env, &place, Some(CLUSTER), Some(NodeId(7))).await.expect("its own");
-        again.format(CLUSTER, NodeId(7), &[DeviceId(4), DeviceId(5)], 0).await.expect("formatted");
+        let again = NewDisks::open(&env, &place, Some(CLUSTER), node).await.expect("its own");
+        again.format(CLUSTER, NodeId(7), &[DeviceId(4), DeviceId(5)], 0, || Ok(())).await.expect("formatted");
         assert_eq!(open(&place, node).await.expect("its own"), [Some(DeviceId(5)), Some(DeviceId(4))]);
         // Under another name the host has become another node: its disks must not stay those of the first.
-        let mut renamed = NewDisks::open(&env, &place, Some(CLUSTER), Some(NodeId(7))).await.expect("its own");
+        let mut renamed = NewDisks::open(&env, &place, Some(CLUSTER), node).await.expect("its own");
         renamed.forget_earlier().await.expect("blank");
-        renamed.format(CLUSTER, NodeId(9), &[DeviceId(6), DeviceId(7)], 0).await.expect("formatted");
+        renamed.format(CLUSTER, NodeId(9), &[DeviceId(6), DeviceId(7)], 0, || Ok(())).await.expect("formatted");
         let node = Some((CLUSTER, NodeId(9)));
         assert_eq!(open(&place, node).await.expect("its own"), [Some(DeviceId(6)), Some(DeviceId(7))]);
         place.settings.devices = Some(vec![paths[0].clone(), paths[0].clone()]);
@@ -290,7 +269,7 @@ mod tests {
         place.settings.devices = Some(paths[..1].to_vec());
         let mut twice = NewDisks::open(&env, &place, None, None).await.expect("blank");
         twice.named.push(NewDisk { path: paths[1].clone(), disk: Arc::clone(&twice.named[0].disk), known: None });
-        let refused = twice.format(CLUSTER, NodeId(7), &[], 0).await.expect_err("one disk");
+        let refused = twice.format(CLUSTER, NodeId(7), &[], 0, || Ok(())).await.expect_err("one disk");
         assert!(refused.to_string().contains("the same disk is given twice"), "{refused}");
         assert_eq!(open(&place, None).await.expect("blank"), [None]);
 
@@ -316,6 +295,5 @@ mod tests {
         std::fs::File::options().write(true).open(&paths[0]).and_then(|file| file.set_len(64 << 20)).expect("grown");
         std::fs::rename(&paths[0], &place.settings.device_paths(&place.dir)[0]).expect("renamed");
         assert!(matches!(open(&place, None).await, Err(ClusterError::Used(_))));
-        std::fs::remove_dir_all(dir).expect("removed");
     }
 }

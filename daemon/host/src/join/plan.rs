@@ -4,7 +4,7 @@
 use super::messages::BroughtDisk;
 use super::new_disks::check_count;
 use raft_meta::disks::superseding_stamp;
-use raft_meta::{Candidacy, DeviceRecord, MetaState, NodeState};
+use raft_meta::{Candidacy, DeviceRecord, MetaState, Name, NodeState};
 use std::collections::BTreeMap;
 use xsan_api::command;
 use xsan_cluster::error::ClusterError;
@@ -91,13 +91,9 @@ fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, Clus
             format!("{name} is not down, so it cannot be replaced")
         }
         Some(old) if (&old.host, &old.rack, &old.zone) != (&candidacy.host, &candidacy.rack, &candidacy.zone) => {
-            let flags = [("host", Some(&old.host)), ("rack", old.rack.as_ref()), ("zone", old.zone.as_ref())];
-            let flags: Vec<String> =
-                flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag} {}", value?))).collect();
-            format!(
-                "a replacement of {name} must have the same host, rack and zone: pass exactly `{}`",
-                flags.join(" ")
-            )
+            let (rack, zone) = (old.rack.as_ref().map(Name::as_str), old.zone.as_ref().map(Name::as_str));
+            let flags = super::location_flags(old.host.as_str(), rack, zone);
+            format!("a replacement of {name} must have the same host, rack and zone: pass exactly `{flags}`")
         }
         Some(old) => return Ok(old.id),
     };
@@ -107,7 +103,7 @@ fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, Clus
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_meta::{Command, Name, Outcome};
+    use raft_meta::{Command, Outcome};
     use xsan_types::ClusterId;
 
     #[test]
@@ -120,18 +116,8 @@ mod tests {
             view.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
         }
         view.apply(&Command::LoseDevice { device: lost }).expect("given up");
-        let candidacy = Candidacy {
-            token: None,
-            now_millis: 0,
-            name: name.clone(),
-            host: name,
-            rack: None,
-            zone: None,
-            address: "127.0.0.1:1".to_owned(),
-            public_key: Default::default(),
-            replica: 9,
-            replaces: true,
-        };
+        let candidacy =
+            Candidacy { name: name.clone(), host: name, replaces: true, ..crate::join::tests::candidacy([0; 32]) };
         let plan = plan(&view, &candidacy, 1, &[]).expect("one disk is enough");
         assert_eq!(plan.blank.into_keys().collect::<Vec<_>>(), [kept]);
     }

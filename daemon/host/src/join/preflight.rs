@@ -6,6 +6,7 @@ use super::messages::{CallBack, Check, CheckAnswer, CheckRequest, Member};
 use super::naming::{Located, default_host};
 use super::{Place, begin, callback, refused};
 use crate::settings::Settings;
+use crate::settings::changes::refusal;
 use futures::stream;
 use futures::stream::StreamExt;
 use std::io;
@@ -13,7 +14,6 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use xsan_api::command;
 use xsan_cluster::error::ClusterError;
 use xsan_env::{Env, Listener};
-use xsan_types::ErrorKind;
 use xsan_wire::join::JoinToken;
 
 /// Members that are checked at the same time.
@@ -33,10 +33,6 @@ pub struct Intent {
     pub default_host: bool,
     /// Links are not tested.
     pub skip_network: bool,
-}
-
-fn refusal(message: String, next_step: String) -> ClusterError {
-    ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step }
 }
 
 /// Checks that the first host of a cluster can start its daemon, and reaches itself at its address.
@@ -202,12 +198,10 @@ fn check_earlier_attempt(settings: &Settings, members: &[Member]) -> Result<(), 
     if (host, rack, zone) == (&settings.host, &settings.rack, &settings.zone) {
         return Ok(());
     }
-    let flags = [("host", Some(host)), ("rack", rack.as_ref()), ("zone", zone.as_ref())];
-    let flags: Vec<String> =
-        flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag} {}", value?))).collect();
+    let flags = super::location_flags(host, rack.as_deref(), zone.as_deref());
     Err(refusal(
         format!("cannot join: an earlier attempt registered {name} with another host, rack or zone"),
-        format!("pass exactly `{}`, or first run `{}` on a member", flags.join(" "), command!("node remove {}", name)),
+        format!("pass exactly `{flags}`, or first run `{}` on a member", command!("node remove {}", name)),
     ))
 }
 
@@ -216,12 +210,6 @@ struct Checker<'a> {
     env: &'a Env,
     token: &'a JoinToken,
     public_key: Vec<u8>,
-}
-
-/// The result of checking the link to one member.
-enum Link {
-    Works,
-    Broken { problem: String, advice: String },
 }
 
 impl Checker<'_> {
@@ -243,13 +231,11 @@ impl Checker<'_> {
         for peer in peers {
             match self.ask(peer, None).await {
                 Ok(CheckAnswer::Members(members)) => return Ok(members),
-                Ok(CheckAnswer::Denied { message, retry }) => {
-                    if !retry {
-                        return Err(refused(format!(
-                            "{peer} refuses: {message}. `xsan cluster token` creates a new token"
-                        )));
-                    }
-                    failures.push(format!("{peer} refuses: {message}"));
+                Ok(CheckAnswer::Denied { message, retry: true }) => failures.push(format!("{peer} refuses: {message}")),
+                Ok(CheckAnswer::Denied { message, retry: false }) => {
+                    return Err(refused(format!(
+                        "{peer} refuses: {message}. `xsan cluster token` creates a new token"
+                    )));
                 }
                 Ok(CheckAnswer::CalledBack(_)) => failures.push(format!("{peer} has not named the members")),
                 Err(failure) => failures.push(failure),
@@ -270,23 +256,15 @@ impl Checker<'_> {
         let (running, offline): (Vec<&Member>, Vec<&Member>) = others.partition(|member| member.is_up);
         let nonce = self.env.random_u128().to_le_bytes();
         let checks = stream::iter(&running).map(|member| self.link(settings, member, nonce)).buffered(CHECKS_AT_ONCE);
-        let links: Vec<Link> = answering(self.env, listener, nonce, checks.collect()).await;
-        let not_checked = |member: &&Member| format!("{} is not up, so the link to it was not checked", member.name);
-        let warnings: Vec<String> = offline.iter().map(not_checked).collect();
-        let (mut problems, mut steps) = (Vec::new(), Vec::new());
-        for link in links {
-            match link {
-                Link::Works => {}
-                Link::Broken { problem, advice } => {
-                    problems.push(problem);
-                    if !steps.contains(&advice) {
-                        steps.push(advice);
-                    }
-                }
-            }
-        }
+        let broken: Vec<_> = answering(self.env, listener, nonce, checks.collect()).await;
+        let (problems, mut steps): (Vec<String>, Vec<String>) = broken.into_iter().flatten().unzip();
+        let mut seen = std::collections::BTreeSet::new();
+        steps.retain(|step| seen.insert(step.clone()));
         if problems.is_empty() {
-            return Ok(warnings);
+            return Ok(offline
+                .iter()
+                .map(|it| format!("{} is not up, so the link to it was not checked", it.name))
+                .collect());
         }
         Err(refusal(
             format!("cannot join: {}", problems.join("; ")),
@@ -294,11 +272,12 @@ impl Checker<'_> {
         ))
     }
 
-    async fn link(&self, settings: &Settings, Member { name, address, .. }: &Member, nonce: Nonce) -> Link {
-        let own = &settings.address;
+    /// The problem of the link to a member, and the advice for it.
+    async fn link(&self, settings: &Settings, member: &Member, nonce: Nonce) -> Option<(String, String)> {
+        let (own, Member { name, address, .. }) = (&settings.address, member);
         let call_back = can_be_called(settings).then(|| CallBack { address: own.clone(), nonce });
-        let (problem, advice) = match self.ask(address, call_back).await {
-            Ok(CheckAnswer::CalledBack(None) | CheckAnswer::Members(_)) => return Link::Works,
+        Some(match self.ask(address, call_back).await {
+            Ok(CheckAnswer::CalledBack(None) | CheckAnswer::Members(_)) => return None,
             Ok(CheckAnswer::CalledBack(Some(failure @ CallFailure::LargePacketsLost))) => (
                 format!("between {name} and this host, {failure}"),
                 "set the same MTU on the hosts and on the switch ports between them".to_owned(),
@@ -316,7 +295,6 @@ impl Checker<'_> {
                     "check the route and the firewall between this host and {name}, and `address` in its xsan.toml"
                 ),
             ),
-        };
-        Link::Broken { problem, advice }
+        })
     }
 }

@@ -39,7 +39,7 @@ pub async fn run(process: Arc<dyn Leader>) {
         let mut reports = Reports::default();
         if is_busy {
             reports = cached_reports(&*process, &view, Detail::Devices).await;
-            if !rebuilt_since(&*process, &view, &reports).is_empty() && process.env().now() >= check_rebuilds_at {
+            if !rebuilds(&*process, &view, &reports).since().is_empty() && process.env().now() >= check_rebuilds_at {
                 finish_rebuilds(&*process, &view).await;
                 check_rebuilds_at = process.env().now().after(check_spacing(&view).max(REBUILDS_EVERY));
             }
@@ -94,13 +94,8 @@ async fn finish_rebuilds(process: &dyn Leader, view: &Arc<MetaState>) {
     }
 }
 
-/// For each pool with a rebuild, the oldest epoch in which a check of its volumes counts.
-pub fn rebuilt_since(process: &dyn Leader, view: &MetaState, reports: &Reports) -> BTreeMap<PoolId, Epoch> {
-    rebuilds(process, view, reports).since()
-}
-
 /// The running rebuilds, after these reports.
-fn rebuilds(process: &dyn Leader, view: &MetaState, reports: &Reports) -> Rebuilds {
+pub(super) fn rebuilds(process: &dyn Leader, view: &MetaState, reports: &Reports) -> Rebuilds {
     let absences = process.memory().absences.lock();
     let mut rebuilds = process.memory().rebuilds.lock();
     rebuilds.observe(process.env().now(), view, reports, &absences);

@@ -116,7 +116,7 @@ async fn check(
             tracing::info!(?step, %error, "cannot apply a policy to a volume yet; will retry");
         }
     }
-    let since = rebalance::rebuilt_since(process, &view, &reports);
+    let since = rebalance::rebuilds(process, &view, &reports).since();
     let now = process.env().now();
     let silent = silent(&view, &reports);
     silence.learn(now, &silent);

@@ -9,9 +9,8 @@ mod introduction;
 pub(crate) mod new_addresses;
 pub(crate) mod rejoin;
 
-pub use introduction::NewAddress;
-
 use self::detection::{Beats, Heartbeat};
+use self::introduction::NewAddress;
 use self::new_addresses::NewAddresses;
 use crate::join::identity::Identity;
 use raft_meta::detector::Options;
@@ -114,11 +113,7 @@ impl Membership {
     }
 
     /// Sends one heartbeat to the leader.
-    pub fn send_heartbeat(&self, disk_silent_for: Duration, leaving: bool) {
-        self.send(disk_silent_for, leaving, None);
-    }
-
-    fn send(&self, disk_silent_for: Duration, leaving: bool, report: Option<ReportVersion>) {
+    pub fn send_heartbeat(&self, disk_silent_for: Duration, leaving: bool, report: Option<ReportVersion>) {
         let leader_of = |status: &Status| Some(status.members.get(&status.leader?)?.node);
         let (leader, now) = (leader_of(&self.member.group.status().borrow()), self.member.env.now());
         let Some(leader) = leader.filter(|leader| !self.links.is_isolated(*leader)) else { return };
@@ -141,7 +136,7 @@ impl Membership {
     ) {
         loop {
             let (disk_silent_for, report) = state().await;
-            self.send(disk_silent_for, false, Some(report));
+            self.send_heartbeat(disk_silent_for, false, Some(report));
             self.exchange_contacts();
             self.member.env.sleep(until_next(&self.member.env, Options::default().beat_every)).await;
         }

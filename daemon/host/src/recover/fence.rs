@@ -7,10 +7,9 @@ use crate::join::identity;
 use crate::settings::Settings;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use raft_meta::{Consensus, NodeState};
+use raft_meta::NodeState;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::command;
 use xsan_cluster::Member;
@@ -29,7 +28,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// How often hosts are asked that cannot be reached as members.
 const ASK_EVERY: Duration = Duration::from_secs(10);
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct Notice {
     /// Absent in the refusal that an older release answers.
     #[serde(default)]
@@ -41,17 +40,16 @@ fn digest(replica: u64) -> String {
 }
 
 /// Answers which replicas are fenced, and passes all other requests on.
-pub(crate) struct FenceService<S> {
-    pub consensus: Arc<dyn Consensus>,
-    pub others: S,
+pub(crate) struct FenceService {
+    pub others: crate::join::Admitter,
 }
 
-impl<S: JoinService> JoinService for FenceService<S> {
+impl JoinService for FenceService {
     fn join(&self, request: Vec<u8>, from: String) -> BoxFuture<'static, Vec<u8>> {
         if request != QUESTION {
             return self.others.join(request, from);
         }
-        let notice = Notice { fenced: self.consensus.view().fenced_replicas().map(digest).collect() };
+        let notice = Notice { fenced: self.others.member.view().fenced_replicas().map(digest).collect() };
         Box::pin(std::future::ready(serde_json::to_vec(&notice).unwrap_or_default()))
     }
 }

@@ -13,7 +13,7 @@ use xsan_types::{ErrorKind, NodeId};
 /// Holds `name` as it was at the last start. It tells an edited `xsan.toml` from one that `xsan node rename` has outdated.
 const NAME_FILE: &str = "applied-name";
 
-fn refusal(message: String, next_step: String) -> ClusterError {
+pub(crate) fn refusal(message: String, next_step: String) -> ClusterError {
     ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step }
 }
 
