@@ -55,9 +55,6 @@ fn failed(error: impl fmt::Display) -> ClusterError {
 }
 
 /// Creates the CA of a cluster that has none, because its nodes share a process.
-///
-/// # Errors
-/// The metadata cannot be changed.
 pub async fn ensure_authority(member: &Member) -> Result<(), ClusterError> {
     let view = member.view();
     if member.own().is_some() || view.hosts.authority.is_some() {

@@ -79,9 +79,6 @@ fn intruders<'a>(view: &MetaState, names: &Names<'a>, id: VolumeId) -> Vec<&'a s
 }
 
 /// Refuses a change of the metadata after which a tenant reaches another's volume, whichever request it comes from.
-///
-/// # Errors
-/// It would.
 pub fn check(before: &MetaState, after: &MetaState) -> Result<(), ClusterError> {
     let has_grants = |id: &VolumeId| matches!(Grants::of(after, *id), Ok(Some(Grants(grants))) if !grants.is_empty());
     let changed: Vec<VolumeId> = after.changed_volumes(before).into_iter().filter(has_grants).collect();

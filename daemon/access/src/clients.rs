@@ -40,9 +40,6 @@ fn describe(view: &MetaState, name: &str, client: &Client) -> ClientInfo {
 }
 
 /// All clients, by name.
-///
-/// # Errors
-/// A record is damaged.
 pub fn list(view: &MetaState) -> Result<Vec<ClientInfo>, ClusterError> {
     view.records::<Client>(None).map(|(name, client)| Ok(describe(view, name, &client?))).collect()
 }
@@ -108,9 +105,6 @@ fn issue(
 }
 
 /// Revokes all but the `keep` newest certificates of a client. Its grants remain.
-///
-/// # Errors
-/// It does not exist.
 pub fn revoke(
     view: &MetaState,
     changes: &mut Transaction,
@@ -124,9 +118,6 @@ pub fn revoke(
 }
 
 /// Deletes a client. Its grants then match nobody, and are dropped at the next change of their volume's grants.
-///
-/// # Errors
-/// It does not exist.
 pub fn delete(view: &MetaState, changes: &mut Transaction, name: &str) -> Result<(), ClusterError> {
     find(view, name)?;
     changes.delete::<Client>(view, None, name);

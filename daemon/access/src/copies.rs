@@ -92,9 +92,6 @@ impl Audience {
     }
 
     /// Takes from an existing volume whatever the original does not give.
-    ///
-    /// # Errors
-    /// A record is damaged.
     pub fn limit(&self, view: &MetaState, changes: &mut Transaction, copy: VolumeId) -> Result<(), ClusterError> {
         if let Some(grants) = self.narrow(Grants::in_force(view, copy)?.map(|grants| grants.0)) {
             changes.put(view, Some(copy), SINGLE, &Grants(grants));

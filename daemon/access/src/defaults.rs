@@ -25,9 +25,6 @@ pub enum Content {
 }
 
 /// The default grants of a pool or a policy.
-///
-/// # Errors
-/// A record is damaged.
 pub fn describe(view: &MetaState, target: &Target) -> Result<api::DefaultGrants, ClusterError> {
     let (names, DefaultGrants(grants)) = (Names::of(view)?, view.record(None, &name_of(target))?.unwrap_or_default());
     Ok(api::DefaultGrants { grants: grants.iter().filter_map(|grant| names.show(grant)).collect() })

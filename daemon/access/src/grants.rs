@@ -27,9 +27,6 @@ pub(crate) fn resolve(view: &MetaState, grantee: &api::Grantee) -> Result<Grante
 }
 
 /// Who may open a volume.
-///
-/// # Errors
-/// It does not exist; a record is damaged.
 pub fn describe(view: &MetaState, volume: &str) -> Result<VolumeAccess, ClusterError> {
     describe_one(view, &Names::of(view)?, volume, find_volume(view, volume)?)
 }
@@ -39,9 +36,6 @@ fn describe_one(view: &MetaState, names: &Names<'_>, name: &str, id: VolumeId) -
 }
 
 /// Who may open each volume.
-///
-/// # Errors
-/// A record is damaged.
 pub fn describe_some<'a>(
     view: &MetaState,
     selected: impl Iterator<Item = (&'a str, VolumeId)>,
@@ -111,9 +105,6 @@ pub(crate) fn insert(
 }
 
 /// Removes a grant. The volume stays restricted.
-///
-/// # Errors
-/// The volume or the grant does not exist.
 pub fn remove(
     view: &MetaState,
     changes: &mut Transaction,
@@ -154,9 +145,6 @@ pub fn has_grants(view: &MetaState, volume: VolumeId) -> bool {
 }
 
 /// Gives the grants of `old` to the volume that replaces it.
-///
-/// # Errors
-/// The record is damaged.
 pub fn copy(view: &MetaState, changes: &mut Transaction, old: VolumeId, new: VolumeId) -> Result<(), ClusterError> {
     changes.require::<Grants>(view, Some(old), SINGLE);
     boundary::copy(view, changes, old, new);

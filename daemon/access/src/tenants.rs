@@ -90,9 +90,6 @@ impl Tenant {
     }
 
     /// Checks the limit before a client is added to `changes`.
-    ///
-    /// # Errors
-    /// It has too many.
     pub fn admit_client(&self, view: &MetaState, changes: &mut Transaction) -> Result<(), ClusterError> {
         if self.clients(view) >= CLIENTS_MAX {
             let message = format!("a tenant can have at most {CLIENTS_MAX} clients");
@@ -104,9 +101,6 @@ impl Tenant {
 }
 
 /// Refuses a change that adds to the metadata of a tenant beyond its share. Every host keeps all metadata in memory.
-///
-/// # Errors
-/// It does.
 pub fn check_metadata(quota: &Quota, before: &MetaState, after: &MetaState) -> Result<(), ClusterError> {
     let exceeded = |per_volume: u64, of_all: u64, of_volume: fn(&MetaState, VolumeId) -> usize| {
         let used = |view: &MetaState| -> usize {
@@ -131,9 +125,6 @@ pub fn check_metadata(quota: &Quota, before: &MetaState, after: &MetaState) -> R
 }
 
 /// The tenant with this name.
-///
-/// # Errors
-/// There is none.
 pub fn find(view: &MetaState, name: &str) -> Result<Tenant, ClusterError> {
     view.record(None, name)?.ok_or_else(|| unknown(name))
 }

@@ -29,9 +29,6 @@ impl Record for Generations {
 
 impl Generations {
     /// The generations of `node` under the CA with this certificate. A record from before a recovery does not count.
-    ///
-    /// # Errors
-    /// The record cannot be decoded.
     pub fn of(view: &MetaState, authority: &str, node: NodeId) -> Result<Self, MetaError> {
         let authority = crc32c(authority.as_bytes()).0;
         let stored = view.record::<Self>(None, &node.0.to_string())?;

@@ -32,9 +32,6 @@ xsan_cluster::request!(ScanDisks -> Result<Vec<HostDisk>, ApiError>);
 
 impl ScanDisks {
     /// Scans this host.
-    ///
-    /// # Errors
-    /// The kernel's list cannot be read.
     pub async fn serve(self, cluster: &dyn Cluster) -> Result<Vec<HostDisk>, ApiError> {
         let disks = xsan_storage::disks::scan::scan(cluster.env(), Some(cluster.view().cluster)).await?;
         let disks = disks.into_iter().map(|disk| HostDisk {

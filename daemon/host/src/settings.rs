@@ -96,9 +96,6 @@ impl Settings {
     }
 
     /// Those of `path`, with everything checked that can be checked without the system.
-    ///
-    /// # Errors
-    /// The file cannot be read; what in it is wrong.
     pub fn read(path: &Path) -> Result<Self, ClusterError> {
         let text = input::read_text(path, FILE_BYTES_MAX);
         let text = text.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
@@ -106,9 +103,6 @@ impl Settings {
     }
 
     /// Those that `text` says.
-    ///
-    /// # Errors
-    /// What in it is wrong.
     pub fn parse(text: &str) -> Result<Self, ClusterError> {
         // Valid text is taken as it is: a path may contain typographic characters.
         let pasted = input::plain(text);
@@ -119,9 +113,6 @@ impl Settings {
     }
 
     /// Checks that every value is in its range.
-    ///
-    /// # Errors
-    /// The first one that is not.
     pub fn check(&self) -> Result<(), ClusterError> {
         let require = |key, value: Option<&String>, is_valid: fn(&str) -> bool| match value {
             Some(value) if !is_valid(value) => Err(out_of_range(key, &format!("{value:?}"))),
@@ -166,18 +157,12 @@ impl Settings {
     }
 
     /// The text that says them.
-    ///
-    /// # Errors
-    /// A path that is no text.
     pub fn text(&self) -> Result<String, ClusterError> {
         let text = toml::to_string(self).map_err(|error| ClusterError::Invalid(error.to_string()))?;
         Ok(format!("# Settings of this node. Restart the daemon after a change.\n{text}"))
     }
 
     /// Writes them to `path`.
-    ///
-    /// # Errors
-    /// The operating system's.
     pub fn write(&self, path: &Path) -> Result<(), ClusterError> {
         // The daemon must be able to read what it writes.
         self.check()?;
@@ -185,18 +170,12 @@ impl Settings {
     }
 
     /// Mode of the NBD socket.
-    ///
-    /// # Errors
-    /// Not an octal mode.
     pub fn mode(&self) -> Result<u32, ClusterError> {
         let mode = u32::from_str_radix(&self.socket_mode, 8).ok().filter(|mode| *mode <= 0o777);
         mode.ok_or_else(|| out_of_range("socket_mode", &format!("{:?}", self.socket_mode)))
     }
 
     /// The memory budget; `None`: the default for the machine.
-    ///
-    /// # Errors
-    /// Not a size, or too small.
     pub fn memory_budget_bytes(&self) -> Result<Option<u64>, ClusterError> {
         let Some(text) = &self.memory_budget else { return Ok(None) };
         let bytes = parse_bytes(text).ok().filter(|bytes| *bytes >= xsan_storage::memory::BUDGET_MIN);
@@ -204,9 +183,6 @@ impl Settings {
     }
 
     /// Memory for the block cache.
-    ///
-    /// # Errors
-    /// Not a size.
     pub fn block_cache_bytes(&self) -> Result<u64, ClusterError> {
         let Some(text) = &self.block_cache else { return Ok(0) };
         parse_bytes(text).map_err(|_| out_of_range("block_cache", &format!("{text:?}")))
@@ -257,17 +233,11 @@ fn syntax_error(text: &str, error: &toml::de::Error) -> ClusterError {
 }
 
 /// Refuses a memory budget that is too small, or too large for this machine.
-///
-/// # Errors
-/// The valid range.
 pub fn check_memory_budget(bytes: u64) -> Result<(), ClusterError> {
     xsan_storage::memory::Budget::new(Some(bytes)).map(drop)
 }
 
 /// Refuses a block cache that must be a slip. One that is too large would fill for days, until the kernel ends the daemon.
-///
-/// # Errors
-/// What it may be.
 pub fn check_block_cache(bytes: u64) -> Result<(), ClusterError> {
     const LEAST: u64 = 1 << 20;
     let most = memory_bytes().map_or(u64::MAX, |memory| memory / 2);

@@ -30,9 +30,6 @@ impl From<&Unauthenticated> for ApiError {
 }
 
 /// Checks that the caller has at least `role`. `action` begins with a verb in lower case.
-///
-/// # Errors
-/// Its role is lower.
 pub fn require(caller: &Caller, role: Role, action: &str) -> Result<(), ApiError> {
     if caller.role >= role {
         return Ok(());
@@ -45,9 +42,6 @@ pub fn require(caller: &Caller, role: Role, action: &str) -> Result<(), ApiError
 }
 
 /// Checks that the caller is not limited to a tenant.
-///
-/// # Errors
-/// It is.
 pub fn refuse_tenant(caller: &Caller, action: &str) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     let message = format!("{caller} belongs to tenant {tenant}, which may not {action}");

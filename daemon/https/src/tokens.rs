@@ -107,9 +107,6 @@ pub fn authenticate(view: &MetaState, headers: &HeaderMap, now_millis: u64) -> R
 }
 
 /// All tokens, ordered by name.
-///
-/// # Errors
-/// A record cannot be decoded.
 pub fn list(view: &MetaState, now_millis: u64) -> Result<Vec<ApiTokenInfo>, ClusterError> {
     view.records::<Token>(None).map(|(name, token)| Ok(token?.info(name, tenant_of(view, name)?, now_millis))).collect()
 }
@@ -168,9 +165,6 @@ pub fn create(
 }
 
 /// Adds the revocation of a token to `transaction`. Its record stays, so that its further use is recognized.
-///
-/// # Errors
-/// It does not exist.
 pub fn revoke(view: &MetaState, transaction: &mut Transaction, name: &str) -> Result<(), ClusterError> {
     let Some(token) = view.record::<Token>(None, name)? else {
         let message = format!("API token {name:?} does not exist");

@@ -180,9 +180,6 @@ impl Keyring {
     }
 
     /// The keys in use, and those that the source of each host provides now.
-    ///
-    /// # Errors
-    /// The record of the keys is damaged.
     pub async fn status(self: &Arc<Self>) -> Result<KeyStatus, ClusterError> {
         let hosts = self.survey(false).await;
         // Health must not contradict this result for the rest of its interval.

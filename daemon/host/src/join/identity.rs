@@ -33,9 +33,6 @@ pub struct Identity {
 
 impl Identity {
     /// The identity in `dir`; `None`: it is of no member.
-    ///
-    /// # Errors
-    /// It cannot be read.
     pub fn read(dir: &Path) -> Result<Option<Self>, ClusterError> {
         let path = dir.join(FILE);
         let text = match input::read(&path, input::SMALL_FILE_BYTES_MAX) {
@@ -64,9 +61,6 @@ impl Identity {
     }
 
     /// Makes the node of `dir` a member, durably.
-    ///
-    /// # Errors
-    /// The operating system's.
     pub fn write(&self, dir: &Path) -> Result<(), ClusterError> {
         xsan_storage::files::replace(&dir.join(FILE), &self.text(), SECRET_MODE)
     }

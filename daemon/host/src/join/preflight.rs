@@ -36,9 +36,6 @@ pub struct Intent {
 }
 
 /// Checks that the first host of a cluster can start its daemon, and reaches itself at its address.
-///
-/// # Errors
-/// What is wrong, and how to correct it.
 pub async fn check_first(env: &Env, place: &Place, skip_network: bool) -> Result<(), ClusterError> {
     let _lock = begin(env, place).await?;
     check_alone(env, place, skip_network).await
@@ -52,9 +49,6 @@ pub(super) async fn check_alone(env: &Env, place: &Place, skip_network: bool) ->
 
 /// Checks that a host can join, and that it and every running member reach each other. Changes the default names in `place` if
 /// another machine has them. Returns warnings.
-///
-/// # Errors
-/// What is wrong, and how to correct it.
 pub async fn check_joining(
     env: &Env,
     place: &mut Place,

@@ -16,9 +16,6 @@ use xsan_types::{ClusterId, ErrorKind, NodeId};
 const MARKER: &str = "unfinished";
 
 /// Marks the node in `dir` before its first start.
-///
-/// # Errors
-/// The operating system's.
 pub fn mark(dir: &Path) -> Result<(), ClusterError> {
     let path = dir.join(MARKER);
     std::fs::write(&path, "").map_err(ClusterError::io(format!("cannot write {}", path.display())))

@@ -60,9 +60,6 @@ struct Session {
 
 impl Coordinator {
     /// Begins a recovery on this host.
-    ///
-    /// # Errors
-    /// No key can be made.
     pub fn new(survivor: Survivor) -> Result<Self, ClusterError> {
         let ca = Ca::new(survivor.survey.cluster).map_err(invalid)?;
         let session = watch::Sender::new(Session { surveys: vec![survivor.survey.clone()], ..Session::default() });

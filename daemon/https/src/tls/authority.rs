@@ -63,9 +63,6 @@ fn constraints(names: &BTreeSet<String>) -> NameConstraints {
 /// address, as [`default_names`] does: a kind of name without a constraint is not limited.
 ///
 /// `serial` is random, because browsers refuse two certificates with the same issuer and number.
-///
-/// # Errors
-/// The key is unusable.
 pub fn constrained_authority(
     cluster: ClusterId,
     ca_key: &str,
