@@ -179,9 +179,7 @@ async fn remove_default(
     Path(path): Path<(Scope, String)>,
     Json(grantee): Json<Grantee>,
 ) -> Answer<DefaultGrants> {
-    let removed =
-        admin.transact(|view, changes| defaults::set(view, changes, &find_target(view, &path)?, &grantee, None));
-    removed.await
+    admin.transact(|view, changes| defaults::set(view, changes, &find_target(view, &path)?, &grantee, None)).await
 }
 
 /// Makes `copy` admit nobody whom `origin` does not admit. Call it before `copy` gets any data.
@@ -189,12 +187,8 @@ pub(crate) async fn restrict_copy(cluster: &dyn Cluster, origin: VolumeId, copy:
     if ![origin, copy].into_iter().any(|volume| grants::has_grants(&cluster.view(), volume)) {
         return Ok(());
     }
-    cluster
-        .daemon()?
-        .serving
-        .member()
-        .transact(|view, changes| Audience::of(view, origin).limit(view, changes, copy))
-        .await
+    let member = cluster.daemon()?.serving.member();
+    member.transact(|view, changes| Audience::of(view, origin).limit(view, changes, copy)).await
 }
 
 /// Gives the grants of `old` to the volume that replaces it.

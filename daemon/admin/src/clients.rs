@@ -103,7 +103,6 @@ pub(super) async fn fence(
     if view.is_shared(volume) && request.node.is_none() && request.client.is_none() {
         return invalid(format!("volume {name} is shared, so name the node or the client to fence"));
     }
-
     let fence = lease::cancellable(&*admin.cluster, admin.serving()?.fence_clients(volume, &request));
     Ok(Json(ReleasedClients { released: fence.await? }))
 }

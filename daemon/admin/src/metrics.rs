@@ -62,7 +62,7 @@ async fn text(cluster: &dyn Cluster) -> String {
         let status = cluster_status(cluster, &[]).await;
         reported.problems(&status.problems);
         if leads {
-            reported.room(&status);
+            reported.space(&status);
             reported.jobs(&status.jobs);
             status.backup_schedules.iter().for_each(|schedule| reported.backups(schedule));
             reported.gauge(
@@ -193,7 +193,7 @@ impl Samples {
         }
     }
 
-    fn room(&mut self, status: &ClusterStatus) {
+    fn space(&mut self, status: &ClusterStatus) {
         for group in &status.replication {
             let labels = [("group", group.name.as_str()), ("peer", group.peer.as_str())];
             let mut gauge = |family, help, value: Option<u64>| self.gauge(family, &labels, help, value);

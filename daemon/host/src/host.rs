@@ -310,15 +310,12 @@ impl Host {
 
     /// Starts the tasks that look after its own disks, and that make it a member of the cluster.
     fn start_node_tasks(self: &Arc<Self>, NodeInputs { listener, heard, prober }: NodeInputs) {
-        let (server, host) = (self.server.clone(), Arc::clone(self));
+        let (server, host, events) = (self.server.clone(), Arc::clone(self), &self.daemon.logs.events);
         let (env, membership) = (self.env(), || Arc::clone(&self.membership));
         let mut tasks = vec![
             env.spawn("nodes", async move { server.serve(listener).await }),
             env.spawn("metadata copy", Arc::clone(&self.copies).run()),
-            env.spawn(
-                "quorum",
-                events::follow_quorum(env.clone(), self.group().clone(), Arc::clone(&self.daemon.logs.events)),
-            ),
+            env.spawn("quorum", events::follow_quorum(env.clone(), self.group().clone(), Arc::clone(events))),
             env.spawn("disks", Arc::clone(&self.daemon.devices).run()),
             env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
             env.spawn("history", membership().guard_history(Arc::clone(&self.node))),
@@ -334,7 +331,7 @@ impl Host {
         if let Some(tls) = self.endpoint.tls().cloned() {
             let (member, identity, dir) = (self.member.clone(), self.membership.identity.clone(), self.dir.clone());
             let rotator = certificates::Rotator { member, tls, identity, dir };
-            tasks.push(env.spawn("certificate", rotator.run(publisher(&self.member, &self.daemon.logs.events))));
+            tasks.push(env.spawn("certificate", rotator.run(publisher(&self.member, events))));
         }
         self.add_tasks(tasks);
     }
@@ -517,7 +514,7 @@ impl Host {
         report.lacks_io_uring = self.backend() == "threads";
         report.memory = Some(self.budget.status());
         report.workers = Some(self.member.env.workers().max(1));
-        report.away = self.memory.away(self.member.env.now());
+        report.away = self.memory.offline_seconds(self.member.env.now());
     }
 
     /// The reports of the nodes that this process runs. The first one also describes the process.
@@ -540,14 +537,8 @@ impl Host {
         let works = |device: &DeviceId| {
             view.devices.contains_key(device) && report.devices.iter().any(|it| it.id == *device && !it.failed)
         };
-        let disks = self
-            .daemon
-            .devices
-            .served()
-            .into_iter()
-            .filter(|(_, device)| works(device))
-            .map(|(path, _)| path)
-            .collect();
+        let served = self.daemon.devices.served().into_iter();
+        let disks = served.filter(|(_, device)| works(device)).map(|(path, _)| path).collect();
         let (env, dir, settings) = (self.env().clone(), self.dir.clone(), self.settings.clone());
         let generation = self.endpoint.tls().map_or(0, |tls| tls.generation());
         let running = Running { env, dir, file, settings, view, node: self.node_id(), generation, disks };

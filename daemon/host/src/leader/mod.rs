@@ -34,7 +34,7 @@ pub struct LeaderState {
 
 impl LeaderState {
     /// For how many seconds devices have been offline; empty unless this process leads.
-    pub fn away(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
+    pub(crate) fn offline_seconds(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
         self.absences.lock().reported(now)
     }
 }
