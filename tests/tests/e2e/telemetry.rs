@@ -155,7 +155,7 @@ impl Cluster for Counting {
 async fn ten_consoles_cause_the_fetches_of_one_and_see_their_own_changes() {
     let (env, unused) = (OsRuntime::current(), xsan_tests::Cluster::new(&[]));
     let options =
-        DevOptions { nodes: Some(3), device_bytes: Some(256 << 20), dir: unused.dir().into(), ..DevOptions::default() };
+        DevOptions { nodes: Some(3), device_bytes: Some(256 << 20), dir: unused.dir(), ..DevOptions::default() };
     let cluster = dev::open(&env, options).await.expect("a cluster");
     let counting = Arc::new(Counting { cluster, calls: AtomicU64::new(0) });
     let socket = unused.dir().join("admin.sock");

@@ -4,23 +4,19 @@ use super::meta_commands::{golden_commands, obey};
 use crate::streams::block_on;
 use crate::{Dice, Outcome, Target, shape_of};
 use raft_meta::{Command, MetaState, Outcome as Done, PinId, ServiceAddress, format};
-use std::collections::BTreeMap;
 use std::future::ready;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
 use xsan_admin::cluster::{Cluster, Daemon, SelectVolume};
 use xsan_admin::server::{Admin, serve_connection};
-use xsan_api::Unreadable;
 use xsan_cluster::Done as Doing;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::events::Events;
 use xsan_cluster::report::{Facts, NodeFacts, Reports};
 use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, OsRuntime, Registry, Stream};
-use xsan_serving::data_loss::KnownLoss;
-use xsan_types::{ChangeToken, CheckpointRef, ClusterId, DeviceId, Generation, RegisterChange, VolumeId};
+use xsan_env::{Env, OsRuntime, Stream};
+use xsan_types::{ChangeToken, ClusterId, Generation, RegisterChange, VolumeId};
 
 /// See the module.
 pub const TARGET: Target = Target { name: "admin_api", sample, repair, run, ..Target::PLAIN };

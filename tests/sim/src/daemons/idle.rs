@@ -3,7 +3,6 @@
 use super::fleet::{Fleet, POOL};
 use crate::model::{SECTOR, content};
 use lsm_block::{Piece, Volume, VolumeError};
-use xsan_admin::Cluster;
 use xsan_api::Unreadable;
 use xsan_env::Buf;
 use xsan_host::Host;
@@ -58,7 +57,7 @@ impl Idle {
         };
         let mut lost = Unreadable::default();
         while lost.end < self.bytes {
-            lost.append(asked.unreadable(self.name.clone(), lost.end).await.map_err(|error| error.to_string())?);
+            lost.append(asked.serving().unreadable(&self.name, lost.end).await.map_err(|error| error.to_string())?);
         }
         let not_named = |error| format!("more is lost than is named: {error}");
         let mut at = 0;

@@ -25,7 +25,6 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 use workload::Tracked;
-use xsan_admin::Cluster;
 use xsan_api::{Fate, Unreadable};
 use xsan_control::survival;
 use xsan_control::survival::Scenario;
