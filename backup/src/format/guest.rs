@@ -1,10 +1,12 @@
-//! Guest records: the definition of a guest, and the backups of its disks from one instant.
+//! Guest records: the definition of a guest, and the backups of its disks from one instant. The types here are stored with postcard,
+//! so their fields and variants keep their order.
 
 use super::Fault;
-use super::codec::{Reader, put_text, put_varint};
+use super::codec::{RawClusterId, decode};
 use super::guard::{Guarded, HEADER_BYTES, Kind, RepositoryKey, SALT_BYTES};
 use super::name::{self, BackupId};
 use super::squeeze::{squeeze, unsqueeze};
+use serde::{Deserialize, Serialize};
 use xsan_types::ClusterId;
 
 /// The largest content of a record. libvirt limits a definition to 4 MiB.
@@ -30,7 +32,7 @@ pub enum Platform {
 }
 
 /// A file of a guest on its host, such as its UEFI variables.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestFile {
     /// What it is. This is never used as a path.
     pub name: String,
@@ -47,9 +49,10 @@ impl std::fmt::Debug for GuestFile {
 }
 
 /// The state of a guest when its disks were snapshotted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
     /// It was not frozen. The disks are as after a power failure.
+    #[default]
     Crash,
     /// Its file systems were frozen.
     Frozen,
@@ -58,7 +61,7 @@ pub enum Consistency {
 }
 
 /// A disk in a [`GuestBackup`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestDisk {
     /// The target device, such as `vda`.
     pub target: String,
@@ -69,13 +72,16 @@ pub struct GuestDisk {
 }
 
 /// A backup of a whole guest.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestBackup {
     /// Its ID, which no backup of a volume has.
+    #[serde(skip)]
     pub id: BackupId,
     /// The cluster of its volumes.
+    #[serde(with = "RawClusterId")]
     pub cluster: ClusterId,
     /// When its snapshots were created, in milliseconds since 1970.
+    #[serde(with = "postcard::fixint::le")]
     pub made_at: u64,
     /// The guest's state at that time.
     pub consistency: Consistency,
@@ -88,36 +94,19 @@ pub struct GuestBackup {
     /// The target devices of its other disks, which are not in the backup.
     pub skipped: Vec<String>,
     /// What runs it.
+    #[serde(skip)]
     pub platform: Platform,
     /// Whether it has files, which are a separate object so that listings need not read them.
+    #[serde(skip)]
     pub has_files: bool,
 }
 
 /// The stored form; `None` if the record is too large.
 pub fn encode(key: &RepositoryKey, guest: &GuestBackup, salt: [u8; SALT_BYTES]) -> Option<Vec<u8>> {
-    let mut content = guest.cluster.0.to_le_bytes().to_vec();
-    content.extend_from_slice(&guest.made_at.to_le_bytes());
-    content.push(match guest.consistency {
-        Consistency::Crash => 0,
-        Consistency::Frozen => 1,
-        Consistency::ShutOff => 2,
-    });
-    put_text(&mut content, &guest.name);
-    put_text(&mut content, &guest.definition);
-    put_varint(&mut content, guest.disks.len() as u64);
-    for disk in &guest.disks {
-        put_text(&mut content, &disk.target);
-        put_text(&mut content, &disk.volume);
-        content.extend_from_slice(&disk.backup.0.to_le_bytes());
-    }
-    let properties = [(guest.platform == Platform::Proxmox, OF_PROXMOX), (guest.has_files, HAS_FILES)];
-    let properties = properties.into_iter().filter_map(|(is_set, text)| is_set.then_some(text));
-    let skipped = Vec::from_iter(guest.skipped.iter().map(String::as_str).chain(properties));
-    put_varint(&mut content, skipped.len() as u64);
-    skipped.iter().for_each(|target| put_text(&mut content, target));
-    if content.len() > CONTENT_BYTES_MAX {
-        return None;
-    }
+    let mut stored = guest.clone();
+    stored.skipped.extend((guest.platform == Platform::Proxmox).then(|| OF_PROXMOX.to_owned()));
+    stored.skipped.extend(guest.has_files.then(|| HAS_FILES.to_owned()));
+    let content = postcard::to_vec(&stored).ok().filter(|content| content.len() <= CONTENT_BYTES_MAX)?;
     let mut object = Guarded::new(key, Kind::Guest, &name::guest(guest.id), salt, content.len());
     // Uncompressed: it may contain a password, and its compressed size would depend on that.
     object.piece(0, |into| squeeze(&content, false, into));
@@ -131,37 +120,15 @@ pub fn read(key: &RepositoryKey, id: BackupId, mut object: Vec<u8>) -> Result<Gu
 }
 
 fn parse(id: BackupId, content: &[u8]) -> Result<GuestBackup, Fault> {
-    let mut reader = Reader::new(content);
-    let (cluster, made_at) = (ClusterId(reader.u128()?), reader.u64()?);
-    let consistency = match reader.array()? {
-        [0] => Consistency::Crash,
-        [1] => Consistency::Frozen,
-        [2] => Consistency::ShutOff,
-        _ => return Err(Fault::Value("a consistency")),
-    };
-    let (name, definition) = (reader.text()?, reader.text()?);
-    let disks = (0..reader.count(18)?)
-        .map(|_| Ok(GuestDisk { target: reader.text()?, volume: reader.text()?, backup: BackupId(reader.u128()?) }))
-        .collect::<Result<_, Fault>>()?;
-    let mut skipped: Vec<String> = (0..reader.count(1)?).map(|_| reader.text()).collect::<Result<_, _>>()?;
-    if reader.left() > 0 {
-        return Err(Fault::Value("trailing bytes"));
-    }
-    let mut has = |property| skipped.extract_if(.., |text| text == property).count() > 0;
+    let mut guest: GuestBackup = decode(content)?;
+    let mut has = |property| guest.skipped.extract_if(.., |text| text == property).count() > 0;
     let (platform, has_files) = (if has(OF_PROXMOX) { Platform::Proxmox } else { Platform::Libvirt }, has(HAS_FILES));
-    Ok(GuestBackup { id, cluster, made_at, consistency, name, definition, disks, skipped, platform, has_files })
+    Ok(GuestBackup { id, platform, has_files, ..guest })
 }
 
 /// The stored form of the files of a record; `None` if they are too large.
 pub fn encode_files(key: &RepositoryKey, id: BackupId, files: &[GuestFile], salt: [u8; SALT_BYTES]) -> Option<Vec<u8>> {
-    let mut content = Vec::new();
-    put_varint(&mut content, files.len() as u64);
-    for file in files {
-        put_text(&mut content, &file.name);
-        put_varint(&mut content, file.size);
-        put_varint(&mut content, file.content.len() as u64);
-        content.extend_from_slice(&file.content);
-    }
+    let content = postcard::to_vec(files).ok()?;
     if content.len() > CONTENT_BYTES_MAX || !files.iter().all(has_valid_size) {
         return None;
     }
@@ -181,16 +148,8 @@ fn has_valid_size(file: &GuestFile) -> bool {
 }
 
 fn parse_files(content: &[u8]) -> Result<Vec<GuestFile>, Fault> {
-    let (mut reader, mut files) = (Reader::new(content), Vec::new());
-    for _ in 0..reader.count(3)? {
-        let (name, size, bytes) = (reader.text()?, reader.varint()?, reader.count(1)?);
-        files.push(GuestFile { name, size, content: reader.take(bytes)?.to_vec() });
-    }
-    match reader.left() {
-        0 if files.iter().all(has_valid_size) => Ok(files),
-        0 => Err(Fault::Value("the size of a file")),
-        _ => Err(Fault::Value("trailing bytes")),
-    }
+    let files: Vec<GuestFile> = decode(content)?;
+    files.iter().all(has_valid_size).ok_or(Fault::Value("the size of a file")).map(|()| files)
 }
 
 #[cfg(test)]

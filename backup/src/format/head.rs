@@ -113,11 +113,14 @@ impl Head {
 
     /// Checks the bytes. The hash tells damage from a wrong key, no more.
     pub fn read(bytes: &[u8]) -> Result<Self, Fault> {
-        let mut reader = Reader::new(bytes);
-        if reader.array()? != MAGIC {
+        let mut reader = Reader(bytes);
+        if bytes.len() < ID_AT {
+            return Err(Fault::Short);
+        }
+        if reader.read::<[u8; 4]>()? != MAGIC {
             return Err(Fault::Magic);
         }
-        match u16::from_le_bytes(reader.array()?) {
+        match u16::from_le_bytes(reader.read()?) {
             VERSION => {}
             other => return Err(Fault::Version(other)),
         }
@@ -125,12 +128,12 @@ impl Head {
         if blake3::hash(&bytes[..HASH_AT]).as_bytes()[..] != bytes[HASH_AT..] {
             return Err(Fault::Content);
         }
-        let encrypts = match u16::from_le_bytes(reader.array()?) {
+        let encrypts = match u16::from_le_bytes(reader.read()?) {
             0 => false,
             ENCRYPTED => true,
             _ => return Err(Fault::Value("flags")),
         };
-        Ok(Self { bytes, id: reader.u128()?, encrypts })
+        Ok(Self { bytes, id: u128::from_le_bytes(reader.read()?), encrypts })
     }
 
     /// The repository's key; `None` if the user's does not open it. Takes a tenth of a second and 64 MiB.

@@ -72,11 +72,11 @@ fn encode(key: &RepositoryKey, name: &str, content: Option<(LockMode, u64)>, sal
 
 fn read(key: &RepositoryKey, name: &str, mut object: Vec<u8>) -> Result<Option<(LockMode, u64)>, Fault> {
     let opened = key.open(Kind::Lock, name, &object)?;
-    let mut reader = Reader::new(opened.unlock(0, &mut object[HEADER_BYTES..])?);
-    match (reader.array()?, reader.u64()?) {
-        ([0], _) => Ok(None),
-        ([1], number) => Ok(Some((LockMode::Governance, number))),
-        ([2], number) => Ok(Some((LockMode::Compliance, number))),
+    let mut reader = Reader(opened.unlock(0, &mut object[HEADER_BYTES..])?);
+    match (reader.read::<u8>()?, u64::from_le_bytes(reader.read()?)) {
+        (0, _) => Ok(None),
+        (1, number) => Ok(Some((LockMode::Governance, number))),
+        (2, number) => Ok(Some((LockMode::Compliance, number))),
         _ => Err(Fault::Value("a mode")),
     }
 }

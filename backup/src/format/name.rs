@@ -1,6 +1,7 @@
 //! Names of objects, and identities of backups.
 
 use crate::verify::Depth;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// What a repository begins with.
@@ -27,8 +28,8 @@ pub const DELETED: &str = "deleted/";
 pub const PREFIXES: [&str; 8] = [PACKS, INDEX, DRAFTS, BACKUPS, PRUNES, DAMAGED, GUESTS, DELETED];
 
 /// A backup's identity: random, drawn by the process that makes it, never used twice. Written as 32 hex digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct BackupId(pub u128);
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct BackupId(#[serde(with = "postcard::fixint::le")] pub u128);
 
 impl fmt::Display for BackupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

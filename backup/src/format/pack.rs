@@ -89,15 +89,15 @@ impl PackTable {
     pub fn read(key: &RepositoryKey, id: BackupId, number: u32, start: &[u8]) -> Result<Self, Fault> {
         let key = key.open(Kind::Pack, &name::pack_stem(id, number), start)?;
         let mut table = start.get(HEADER_BYTES..TABLE_END as usize).ok_or(Fault::Short)?.to_vec();
-        let mut reader = Reader::new(key.unlock(0, &mut table)?);
-        let blocks = u64::from(reader.u32()?);
+        let mut reader = Reader(key.unlock(0, &mut table)?);
+        let blocks = u64::from(u32::from_le_bytes(reader.read()?));
         if !(1..=PACK_BLOCKS).contains(&blocks) {
             return Err(Fault::Value("a number of blocks"));
         }
         let pieces = blocks.div_ceil(PIECE_BLOCKS) as usize;
         let mut offsets = vec![TABLE_END];
         for number in 0..PIECES_MAX {
-            let length = reader.u32()? as usize;
+            let length = u32::from_le_bytes(reader.read()?) as usize;
             if (number < pieces) != (TAG_BYTES..=STORED_PIECE_BYTES_MAX).contains(&length) {
                 return Err(Fault::Value("a length"));
             }
@@ -105,7 +105,7 @@ impl PackTable {
                 offsets.push(offsets[number] + length as u64);
             }
         }
-        Ok(Self { key, blocks, plan: reader.array()?, offsets })
+        Ok(Self { key, blocks, plan: reader.read()?, offsets })
     }
 
     /// Length of the whole pack.

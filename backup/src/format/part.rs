@@ -1,6 +1,6 @@
 //! Parts of runs: extents, each as the difference to what one would expect, three or four bytes for a changed block.
 
-use super::codec::{Reader, put_varint};
+use super::codec::{Reader, put};
 use super::guard::{Guarded, HEADER_BYTES, Kind, RepositoryKey, SALT_BYTES, TAG_BYTES};
 use super::squeeze::{SQUEEZED_MORE, squeeze, unsqueeze};
 use super::{Fault, name};
@@ -31,18 +31,16 @@ pub struct PartWriter {
 impl PartWriter {
     /// Adds an extent behind all others. Those of a sender lie in the same order in its packs: another one is no writer's.
     pub fn add(&mut self, extent: &Extent) -> Result<(), Fault> {
-        put_varint(&mut self.bytes, extent.first - self.end);
-        put_varint(&mut self.bytes, extent.count);
+        put(&mut self.bytes, &(extent.first - self.end, extent.count));
         match extent.place {
-            Place::Zeroes => put_varint(&mut self.bytes, 0),
+            Place::Zeroes => put(&mut self.bytes, &0_u64),
             Place::Packs { sender, position } => {
                 let sender = sender as usize;
                 if self.expected.len() <= sender {
                     self.expected.resize(sender + 1, 0);
                 }
                 let skipped = position.checked_sub(self.expected[sender]).ok_or(Fault::Value("an order"))?;
-                put_varint(&mut self.bytes, sender as u64 + 1);
-                put_varint(&mut self.bytes, skipped);
+                put(&mut self.bytes, &(sender as u64 + 1, skipped));
                 self.expected[sender] = position + extent.count;
             }
             Place::Lost => return Err(Fault::Content),
@@ -100,8 +98,8 @@ impl PartReader {
         if rest.is_empty() {
             return Ok(None);
         }
-        let mut reader = Reader::new(rest);
-        let (gap, count, tag) = (reader.varint()?, reader.varint()?, reader.small()?);
+        let mut reader = Reader(rest);
+        let (gap, count, tag): (u64, u64, u32) = reader.read()?;
         let first = self.end.checked_add(gap).filter(|&first| first < LBA_END).ok_or(Fault::Value("an extent"))?;
         if count == 0 || count > LBA_END - first {
             return Err(Fault::Value("an extent"));
@@ -109,7 +107,7 @@ impl PartReader {
         let place = match tag.checked_sub(1) {
             None => Place::Zeroes,
             Some(sender) => {
-                let skipped = reader.varint()?;
+                let skipped = reader.read()?;
                 let expected = self.expected.get_mut(sender as usize).ok_or(Fault::Value("a sender"))?;
                 let position = expected.checked_add(skipped).filter(|&position| position < POSITION_END - count);
                 let position = position.ok_or(Fault::Value("a position"))?;
@@ -117,7 +115,7 @@ impl PartReader {
                 Place::Packs { sender: self.senders[sender as usize], position }
             }
         };
-        self.at = self.bytes.len() - reader.left();
+        self.at = self.bytes.len() - reader.0.len();
         self.end = first + count;
         Ok(Some(Extent { first, count, place }))
     }

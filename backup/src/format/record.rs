@@ -1,13 +1,14 @@
 //! Roots, tombstones and drafts: a summary of fixed length, then the runs and what they need.
 
 use super::Fault;
-use super::codec::{Reader, put_text, put_varint};
+use super::codec::{Reader, decode, put};
 use super::guard::{Guarded, HEADER_BYTES, Kind, RepositoryKey, SALT_BYTES, TAG_BYTES};
 use super::name::{self, BackupId};
 use super::part::STORED_PART_BYTES_MAX;
 use super::squeeze::{squeeze, unsqueeze};
 use crate::index::LBA_END;
 use crate::index::needs::{Need, PackSet};
+use std::mem::replace;
 use std::num::NonZeroU64;
 use xsan_types::{BLOCK_BYTES, ClusterId, VolumeId};
 
@@ -24,7 +25,7 @@ const BACKUP: u8 = 1;
 const PRUNED: u8 = 2;
 
 /// One backup, as lists show it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backup {
     /// Its identity.
     pub id: BackupId,
@@ -34,7 +35,8 @@ pub struct Backup {
     pub volume: VolumeId,
     /// The volume's name at that time.
     pub name: String,
-    /// Identity of the snapshot.
+    /// Identity of the snapshot: whatever has the same one must have the same content, for ever. A name that people give is none.
+    /// It should end with `@` and a number that grows with each snapshot of the volume, which then orders its backups.
     pub snapshot: String,
     /// Size of the volume.
     pub bytes: u64,
@@ -120,10 +122,7 @@ pub fn encode(key: &RepositoryKey, kind: Kind, record: &Record, salt: [u8; SALT_
     let mut object = Guarded::new(key, kind, &name_of(kind, record.backup.id), salt, SUMMARY_BYTES);
     object.piece(0, |into| put_summary(&record.backup, into));
     let mut rest = Vec::new();
-    put_varint(&mut rest, record.runs.len() as u64);
-    record.runs.iter().for_each(|run| put_run(&mut rest, run));
-    put_varint(&mut rest, record.drafts.len() as u64);
-    record.drafts.iter().for_each(|id| rest.extend_from_slice(&id.0.to_le_bytes()));
+    put(&mut rest, &(Vec::from_iter(record.runs.iter().map(encode_run)), &record.drafts));
     object.piece(1, |into| squeeze(&rest, true, into));
     object.finish()
 }
@@ -171,28 +170,17 @@ fn read(key: &RepositoryKey, kind: Kind, id: BackupId, mut object: Vec<u8>) -> R
         Root::Pruned => return Ok(Root::Pruned),
     };
     let rest = unsqueeze(opened.unlock(1, &mut object[SUMMARY_END as usize..])?, RECORD_BYTES_MAX as usize)?;
-    let mut reader = Reader::new(&rest);
-    let runs = (0..reader.count(16)?).map(|_| run(&mut reader)).collect::<Result<_, _>>()?;
-    let drafts = (0..reader.count(16)?).map(|_| reader.u128().map(BackupId)).collect::<Result<_, _>>()?;
-    if reader.left() > 0 {
-        return Err(Fault::Value("trailing bytes"));
-    }
-    Ok(Root::Backup(Record { backup, runs, drafts }))
+    let (runs, drafts): (Vec<StoredRun>, _) = decode(&rest)?;
+    Ok(Root::Backup(Record { backup, runs: runs.into_iter().map(decode_run).collect::<Result<_, _>>()?, drafts }))
 }
 
 fn put_summary(backup: &Backup, into: &mut Vec<u8>) {
     let start = into.len();
-    into.push(BACKUP);
-    into.extend_from_slice(&backup.cluster.0.to_le_bytes());
-    for number in [backup.volume.0, backup.bytes, backup.made_at, backup.sent_bytes] {
-        into.extend_from_slice(&number.to_le_bytes());
-    }
+    let numbers = [backup.volume.0, backup.bytes, backup.made_at, backup.sent_bytes].map(u64::to_le_bytes);
     // No backup has identity 0: it is drawn from 2^128.
-    into.extend_from_slice(&backup.base.map_or(0, |base| base.0).to_le_bytes());
-    put_text(into, &backup.name);
-    put_text(into, &backup.snapshot);
-    // From here on, absent values equal the padding, which older releases write and do not read.
-    put_text(into, backup.label.as_deref().unwrap_or_default());
+    put(into, &(BACKUP, backup.cluster.0.to_le_bytes(), numbers, backup.base.unwrap_or_default()));
+    // From the label on, absent values equal the padding, which older releases write and do not read.
+    put(into, &(&backup.name, &backup.snapshot, backup.label.as_deref().unwrap_or_default()));
     let Provenance { sequence, was_encrypted, was_restricted } = backup.provenance;
     into.extend_from_slice(&sequence.map_or(0, NonZeroU64::get).to_le_bytes());
     into.extend([was_encrypted, was_restricted].map(|was| was.map_or(0, |was| 1 + u8::from(was))));
@@ -201,92 +189,64 @@ fn put_summary(backup: &Backup, into: &mut Vec<u8>) {
 }
 
 fn summary(id: BackupId, bytes: &[u8]) -> Result<Root<Backup>, Fault> {
-    let mut reader = Reader::new(bytes);
-    match reader.array()? {
-        [BACKUP] => {}
-        [GIVEN_UP] => return Ok(Root::GivenUp),
-        [PRUNED] => return Ok(Root::Pruned),
+    let mut reader = Reader(bytes);
+    match reader.read()? {
+        BACKUP => {}
+        GIVEN_UP => return Ok(Root::GivenUp),
+        PRUNED => return Ok(Root::Pruned),
         _ => return Err(Fault::Value("a state")),
     }
-    let cluster = ClusterId(reader.u128()?);
-    let volume = VolumeId(reader.u64()?);
-    let (bytes, made_at, sent_bytes) = (reader.u64()?, reader.u64()?, reader.u64()?);
+    let cluster = ClusterId(u128::from_le_bytes(reader.read()?));
+    let [volume, bytes, made_at, sent_bytes] = reader.read::<[_; 4]>()?.map(u64::from_le_bytes);
     if !bytes.is_multiple_of(BLOCK_BYTES) || bytes / BLOCK_BYTES > LBA_END {
         return Err(Fault::Value("a size"));
     }
-    let base = Some(BackupId(reader.u128()?)).filter(|base| base.0 != 0);
-    let (name, snapshot) = (reader.text()?, reader.text()?);
-    let label = Some(reader.text()?).filter(|label| !label.is_empty());
-    let sequence = NonZeroU64::new(reader.u64()?);
-    let [was_encrypted, was_restricted] = reader.array::<2>()?.map(|was| (was > 0).then_some(was > 1));
+    let (volume, base) = (VolumeId(volume), Some(reader.read::<BackupId>()?).filter(|base| base.0 != 0));
+    let (name, snapshot) = reader.read()?;
+    let label = Some(reader.read::<String>()?).filter(|label| !label.is_empty());
+    let sequence = NonZeroU64::new(u64::from_le_bytes(reader.read()?));
+    let [was_encrypted, was_restricted] = reader.read::<[u8; 2]>()?.map(|was| (was > 0).then_some(was > 1));
     let provenance = Provenance { sequence, was_encrypted, was_restricted };
     let backup = Backup { id, cluster, volume, name, snapshot, bytes, made_at, base, sent_bytes, label, provenance };
     Ok(Root::Backup(backup))
 }
 
-fn put_run(into: &mut Vec<u8>, run: &Run) {
-    into.extend_from_slice(&run.writer.0.to_le_bytes());
-    put_varint(into, run.blocks);
-    put_varint(into, run.parts.len() as u64);
+/// The writer and the blocks of a run, the gap and the size of each part, and the packs that it needs of each sender.
+type StoredRun = (BackupId, u64, Vec<(u64, u64)>, Vec<(BackupId, StoredPacks)>);
+/// For each range, the distance from the last pack of the previous one to its first pack, and from there to its last.
+type StoredPacks = Vec<(u32, u32)>;
+
+fn encode_run(run: &Run) -> StoredRun {
     let mut before = 0;
-    for part in &run.parts {
-        put_varint(into, part.first - before);
-        put_varint(into, part.bytes);
-        before = part.first;
-    }
-    put_varint(into, run.needs.len() as u64);
-    for need in &run.needs {
-        into.extend_from_slice(&need.sender.0.to_le_bytes());
-        put_packs(into, &need.packs);
-    }
+    let parts = run.parts.iter().map(|part| (part.first - replace(&mut before, part.first), part.bytes));
+    let need = |Need { sender, packs }: &Need| {
+        let mut end = 0;
+        (*sender, packs.ranges().iter().map(|&(first, last)| (first - replace(&mut end, last), last - first)).collect())
+    };
+    (run.writer, run.blocks, parts.collect(), run.needs.iter().map(need).collect())
 }
 
-fn run(reader: &mut Reader<'_>) -> Result<Run, Fault> {
-    let (writer, blocks) = (BackupId(reader.u128()?), reader.varint()?);
-    let mut first = 0u64;
-    let part = |reader: &mut Reader<'_>| {
-        let (gap, bytes) = (reader.varint()?, reader.varint()?);
-        first = first.checked_add(gap).filter(|&first| first < LBA_END).ok_or(Fault::Value("an index part"))?;
-        let is_possible = ((HEADER_BYTES + TAG_BYTES) as u64..=STORED_PART_BYTES_MAX).contains(&bytes);
-        if !is_possible { Err(Fault::Value("an index part")) } else { Ok(PartRef { first, bytes }) }
-    };
-    let parts: Vec<PartRef> = repeat(reader, 2, part)?;
-    let need = |reader: &mut Reader<'_>| Ok(Need { sender: BackupId(reader.u128()?), packs: packs(reader)? });
-    let needs = repeat(reader, 18, need)?;
+fn decode_run((writer, blocks, parts, needs): StoredRun) -> Result<Run, Fault> {
     if blocks > LBA_END || parts.is_empty() || u32::try_from(parts.len()).is_err() {
         return Err(Fault::Value("a run"));
     }
-    Ok(Run { writer, parts, blocks, needs })
-}
-
-fn repeat<T>(
-    reader: &mut Reader<'_>,
-    item_bytes: usize,
-    mut item: impl FnMut(&mut Reader<'_>) -> Result<T, Fault>,
-) -> Result<Vec<T>, Fault> {
-    (0..reader.count(item_bytes)?).map(|_| item(reader)).collect()
-}
-
-fn put_packs(into: &mut Vec<u8>, packs: &PackSet) {
-    put_varint(into, packs.ranges().len() as u64);
-    let mut next = 0;
-    for &(first, last) in packs.ranges() {
-        put_varint(into, u64::from(first - next));
-        put_varint(into, u64::from(last - first));
-        next = last;
+    let (mut run, mut first) = (Run { writer, parts: Vec::new(), blocks, needs: Vec::new() }, 0_u64);
+    for (gap, bytes) in parts {
+        let is_possible = ((HEADER_BYTES + TAG_BYTES) as u64..=STORED_PART_BYTES_MAX).contains(&bytes);
+        first =
+            first.checked_add(gap).filter(|&it| it < LBA_END && is_possible).ok_or(Fault::Value("an index part"))?;
+        run.parts.push(PartRef { first, bytes });
     }
-}
-
-fn packs(reader: &mut Reader<'_>) -> Result<PackSet, Fault> {
-    let mut set = PackSet::default();
-    let mut next = 0u32;
-    for _ in 0..reader.count(2)? {
-        let first = next.checked_add(reader.small()?).ok_or(Fault::Value("a pack"))?;
-        let last = first.checked_add(reader.small()?).ok_or(Fault::Value("a pack"))?;
-        set.add(first, last);
-        next = last;
+    for (sender, ranges) in needs {
+        let (mut packs, mut last) = (PackSet::default(), 0_u32);
+        for (gap, more) in ranges {
+            let first = last.checked_add(gap).ok_or(Fault::Value("a pack"))?;
+            last = first.checked_add(more).ok_or(Fault::Value("a pack"))?;
+            packs.add(first, last);
+        }
+        run.needs.push(Need { sender, packs });
     }
-    Ok(set)
+    Ok(run)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::{Extent, Place};
 use crate::format::Fault;
-use crate::format::codec::{Reader, put_varint};
+use crate::format::codec::{Reader, put};
 use crate::format::part::PartReader;
 use std::ops::Range;
 
@@ -29,14 +29,10 @@ impl Lookup {
             if number.is_multiple_of(GROUP_EXTENTS) {
                 groups.push((end, bytes.len()));
             }
-            put_varint(&mut bytes, extent.first - end);
-            put_varint(&mut bytes, extent.count);
+            put(&mut bytes, &(extent.first - end, extent.count));
             match extent.place {
-                Place::Zeroes => put_varint(&mut bytes, 0),
-                Place::Packs { sender, position } => {
-                    put_varint(&mut bytes, u64::from(sender) + 1);
-                    put_varint(&mut bytes, position);
-                }
+                Place::Zeroes => put(&mut bytes, &0_u64),
+                Place::Packs { sender, position } => put(&mut bytes, &(u64::from(sender) + 1, position)),
                 Place::Lost => return Err(Fault::Content),
             }
             end = extent.end();
@@ -55,9 +51,9 @@ impl Lookup {
         let Range { start: from, end: until } = range;
         let group = self.groups.partition_point(|&(end, _)| end <= from).saturating_sub(1);
         let (mut end, offset) = self.groups.get(group).copied().unwrap_or_default();
-        let mut reader = Reader::new(&self.bytes[offset..]);
+        let mut reader = Reader(&self.bytes[offset..]);
         let extents = std::iter::from_fn(move || {
-            let mut next = || reader.varint().ok();
+            let mut next = || reader.read::<u64>().ok();
             let (first, count) = (end + next()?, next()?);
             let place = match next()?.checked_sub(1) {
                 None => Place::Zeroes,
