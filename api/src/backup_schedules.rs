@@ -209,7 +209,8 @@ pub struct VerificationInfo {
 }
 
 /// What a verification has found.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+// It is also stored (docs/format/backup.md#tasks-of-schedules), so its fields cannot change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VerificationResult {
     /// The number of the attempt that completed it.
     pub attempt: u64,

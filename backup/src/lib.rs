@@ -30,27 +30,21 @@ mod verify;
 mod view;
 mod volume;
 
-pub use create::NewBackup;
 pub use error::Error;
 pub use format::Fault;
-pub use format::guest::{Consistency, GuestBackup, GuestDisk};
-pub use format::guest::{GUEST_FILE_BYTES_MAX, GuestFile, Platform};
+pub use format::guest::{Consistency, GUEST_FILE_BYTES_MAX, GuestBackup, GuestDisk, GuestFile, Platform};
 pub use format::head::UserKey;
+pub use format::lock::LockPolicy;
 pub use format::name::BackupId;
 pub use format::record::{Backup, Provenance};
 pub use guests::Guests;
+pub use locks::{LockSettings, Locks, Reduction, as_of, deleted_at, lockable};
 pub use order::snapshot_number;
 pub use plan::Change;
 pub use prune::{GIVEN_UP_AFTER, Pruned};
 pub use reader::Reader;
 pub use repository::{List, Repository};
-pub use restore::Restored;
 pub use scratch::ScratchKey;
 pub use verify::{DamagedBackup, DamagedObject, Depth, Report};
 pub use volume::{OnProgress, Progress, Source, Target};
-pub use xsan_objects::{Background, Listed, Objects, Place, PlaceError, Remote, StoreError};
-pub use {
-    format::lock::LockPolicy,
-    locks::{LockSettings, Locks, Reduction, as_of, deleted_at, lockable},
-    xsan_objects::{Lock, LockMode},
-};
+pub use xsan_objects::{Background, Listed, Lock, LockMode, Objects, Place, PlaceError, Remote, StoreError};

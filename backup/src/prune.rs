@@ -87,7 +87,7 @@ impl Records {
 
 impl Repository {
     /// Removes backups, and everything that no other one needs. Without any it only tidies up. Fine for those that are
-    /// gone already.
+    /// gone already. It deletes no data unless it has read the roots of `kept`, listed or not.
     ///
     /// Backups that have sent nothing for `give_up_after` ([`GIVEN_UP_AFTER`]) are given up; how long that is changes
     /// how much has to be sent again, not what is safe.
@@ -95,15 +95,7 @@ impl Repository {
     /// # Errors
     /// When another prune is at work, when the store fails, and when a root or draft is damaged or missing: nobody knows what it needs, so
     /// nothing is deleted until it is pruned itself.
-    pub async fn prune(&self, backups: &[BackupId], give_up_after: Duration) -> Result<Pruned, Error> {
-        self.prune_keeping(backups, &[], give_up_after).await
-    }
-
-    /// Like [`Repository::prune`], but deletes no data unless it has read the roots of `kept`, listed or not.
-    ///
-    /// # Errors
-    /// As [`Repository::prune`], and [`Error::KeptMissing`].
-    pub async fn prune_keeping(
+    pub async fn prune(
         &self,
         backups: &[BackupId],
         kept: &[BackupId],

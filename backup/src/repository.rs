@@ -6,7 +6,7 @@ use crate::format::guard::{RepositoryKey, SALT_BYTES};
 use crate::format::head::{HEAD_BYTES, Head, UserKey};
 use crate::format::name::{self, BackupId};
 use crate::format::pack::PACK_BLOCKS;
-use crate::format::record::{self, Backup, Provenance, RECORD_BYTES_MAX, Record, Root, SUMMARY_END};
+use crate::format::record::{self, Backup, RECORD_BYTES_MAX, Record, Root, SUMMARY_END};
 use crate::verify::Depth;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,13 +24,7 @@ pub struct Repository {
     pub(crate) env: Env,
     pub(crate) objects: Arc<dyn Objects>,
     pub(crate) key: Arc<RepositoryKey>,
-    /// Whether new packs are compressed.
-    pub(crate) compress: bool,
     pub(crate) pack_blocks: u64,
-    /// The label of new backups.
-    pub(crate) label: Option<String>,
-    /// The provenance of new backups.
-    pub(crate) provenance: Provenance,
     /// The number of the next end mark, if listings are checked.
     pub(crate) next_end_mark: Option<Arc<AtomicU64>>,
 }
@@ -44,6 +38,13 @@ pub struct List {
     pub damaged: Vec<(BackupId, Fault)>,
     /// Those that were damaged when somebody looked, and how deep that look was.
     pub marked: BTreeMap<BackupId, Depth>,
+}
+
+impl List {
+    /// Whether no damage of a backup is known.
+    pub fn is_intact(&self, backup: &Backup) -> bool {
+        !self.marked.contains_key(&backup.id)
+    }
 }
 
 impl Repository {
@@ -95,17 +96,7 @@ impl Repository {
     }
 
     fn with_key(env: Env, objects: Arc<dyn Objects>, key: RepositoryKey) -> Self {
-        let (key, provenance) = (Arc::new(key), Provenance::default());
-        Self {
-            env,
-            objects,
-            key,
-            compress: true,
-            pack_blocks: PACK_BLOCKS,
-            label: None,
-            provenance,
-            next_end_mark: None,
-        }
+        Self { env, objects, key: Arc::new(key), pack_blocks: PACK_BLOCKS, next_end_mark: None }
     }
 
     async fn is_empty(&self) -> Result<bool, Error> {
@@ -122,32 +113,9 @@ impl Repository {
         format!("{:032x}", self.key.id)
     }
 
-    /// The same repository, with a label of at most 128 bytes for new backups.
-    #[must_use]
-    pub fn with_label(self, label: &str) -> Self {
-        Self { label: Some(label.to_owned()).filter(|label| !label.is_empty()), ..self }
-    }
-
-    /// The same repository, with what new backups record of their origin.
-    #[must_use]
-    pub fn with_provenance(self, provenance: Provenance) -> Self {
-        Self { provenance, ..self }
-    }
-
     /// Whether a delete has shown that the store keeps deleted objects as old versions.
     pub fn keeps_deleted(&self) -> bool {
         self.objects.keeps_deleted()
-    }
-
-    /// The label of new backups.
-    pub fn label(&self) -> Option<&str> {
-        self.label.as_deref()
-    }
-
-    /// The same, with backups that are not compressed: their sizes tell nothing of their content.
-    #[must_use]
-    pub fn uncompressed(self) -> Self {
-        Self { compress: false, ..self }
     }
 
     /// The same, with packs of at most so many blocks. For tests: small packs make many requests.
@@ -211,11 +179,8 @@ async fn has_backups<F: Future<Output = Result<Vec<Listed>, Error>>>(
     list: impl Fn(String) -> F,
 ) -> Result<bool, Error> {
     for prefix in [name::BACKUPS, name::DRAFTS, name::INDEX, name::PACKS] {
-        if list(prefix.to_owned())
-            .await?
-            .iter()
-            .any(|object| name::parse(&object.name, prefix).is_some() && name::is_own(&object.name))
-        {
+        let is_part = |object: &Listed| name::parse(&object.name, prefix).is_some() && name::is_own(&object.name);
+        if list(prefix.to_owned()).await?.iter().any(is_part) {
             return Ok(true);
         }
     }

@@ -4,7 +4,7 @@ use crate::error::Error;
 use crate::format::Fault;
 use crate::format::name::{self, BackupId};
 use crate::format::pack::{PACK_BLOCKS, PIECE_BLOCKS};
-use crate::format::record::{Backup, Run};
+use crate::format::record::Run;
 use crate::index::{Extent, Place, Senders};
 use crate::packs::{self, Listing};
 use crate::repository::Repository;
@@ -34,28 +34,7 @@ struct Slice {
     count: u64,
 }
 
-/// What was restored.
-#[derive(Debug)]
-pub struct Restored {
-    /// The backup.
-    pub backup: Backup,
-    /// What could not be read, and was left as it was.
-    pub lost: Vec<BlockRange>,
-}
-
 impl Repository {
-    /// What a backup is of; a volume to restore it to must have its size.
-    ///
-    /// # Errors
-    /// When it does not exist or its root is damaged.
-    pub async fn find(&self, id: BackupId) -> Result<Backup, Error> {
-        match self.summary(id).await? {
-            Ok(root) => root.backup().ok_or(Error::Unknown(id)),
-            Err(Fault::Missing) => Err(Error::Unknown(id)),
-            Err(fault) => Err(Error::Damaged { name: name::root(id), fault }),
-        }
-    }
-
     /// How many bytes of data a backup holds: those of the volume that do not read as zeroes. Reads its index.
     ///
     /// # Errors
@@ -72,7 +51,7 @@ impl Repository {
         Ok(blocks * BLOCK_BYTES)
     }
 
-    /// Writes what a backup holds to `target`. With `skip_damaged` it goes on behind what is damaged, and tells what that was.
+    /// Writes what a backup holds to `target`. With `skip_damaged` it goes on behind what is damaged, and returns the ranges that it has left as they were.
     ///
     /// # Errors
     /// When the store or the volume fails, and without `skip_damaged` when anything is damaged.
@@ -82,7 +61,7 @@ impl Repository {
         target: Arc<dyn Target>,
         skip_damaged: bool,
         on_progress: OnProgress,
-    ) -> Result<Restored, Error> {
+    ) -> Result<Vec<BlockRange>, Error> {
         let record = self.backup(id).await?;
         let listing = Listing::of(self, senders_of(&record.runs)).await?;
         let restore = Restore { repository: self, listing, target, skip_damaged };
@@ -103,7 +82,7 @@ impl Repository {
         }
         lost.append(&mut slices.lost);
         on_progress(Progress { done: record.backup.bytes, total: record.backup.bytes });
-        Ok(Restored { backup: record.backup, lost: joined(lost) })
+        Ok(joined(lost))
     }
 }
 

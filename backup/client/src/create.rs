@@ -5,7 +5,8 @@ use crate::transfer::{Transfer, cluster_id};
 use crate::{Error, Location, Observer, Store, error, plain, short_id, snapshots};
 use xsan_api::client::Client;
 use xsan_api::{ClusterStatus, CreateSnapshot, PINS_MAX, SnapshotInfo, command, is_backup_snapshot};
-use xsan_backup::Backup;
+use xsan_backup::{Backup, List};
+use xsan_types::ClusterId;
 use xsan_types::ErrorKind::{Invalid, NotFound};
 
 /// What to back up.
@@ -34,7 +35,7 @@ pub async fn create(
     }
     let Some(name) = &options.snapshot else {
         check_can_snapshot(client, &status, volumes).await?;
-        let mut run = Run::begin(client, location, status, volumes, observer).await?;
+        let mut run = Run::begin(client, location, &status, volumes, observer).await?;
         run.complete_interrupted().await?;
         let name = run.snapshot().await?;
         return run.finish(&name, options.whole).await;
@@ -42,7 +43,7 @@ pub async fn create(
     volumes.iter().try_for_each(|volume| status.volume(volume).map(drop))?;
     // A misspelled name must not create a repository.
     named(client, volumes, name).await?;
-    Run::begin(client, location, status, volumes, observer).await?.back_up(name, options.whole).await
+    Run::begin(client, location, &status, volumes, observer).await?.back_up(name, options.whole).await
 }
 
 /// Call this before [`Run::begin`]: a refused backup must not create a repository, and thereby decide on its encryption.
@@ -69,7 +70,12 @@ async fn named(client: &Client, volumes: &[String], name: &str) -> Result<Vec<Sn
 
 /// The backup of a group of volumes, in steps, so that a guest is frozen only for [`Run::snapshot`].
 pub(crate) struct Run<'a> {
-    pub transfer: Transfer<'a>,
+    client: &'a Client,
+    status: &'a ClusterStatus,
+    observer: &'a Observer,
+    pub cluster: ClusterId,
+    pub store: Store,
+    list: List,
     volumes: Vec<String>,
     /// The snapshots that earlier backups of these volumes to this place have created, oldest first.
     earlier: Vec<SnapshotInfo>,
@@ -80,14 +86,14 @@ impl<'a> Run<'a> {
     pub async fn begin(
         client: &'a Client,
         location: &Location,
-        status: ClusterStatus,
+        status: &'a ClusterStatus,
         names: &[String],
         observer: &'a Observer,
     ) -> Result<Self, Error> {
-        let (mut volumes, mut locks) = (Vec::new(), Vec::new());
+        let (cluster, mut volumes, mut locks) = (cluster_id(status)?, Vec::new(), Vec::new());
         for name in names {
             if !volumes.contains(name) {
-                locks.push(BackupLock::acquire(cluster_id(&status)?, status.volume(name)?, &location.place)?);
+                locks.push(BackupLock::acquire(cluster, status.volume(name)?, &location.place)?);
                 volumes.push(name.clone());
             }
         }
@@ -95,17 +101,25 @@ impl<'a> Run<'a> {
         earlier.retain(|snapshot| snapshot.name.starts_with(&prefix) && is_backup_snapshot(&snapshot.name));
         let store = open(location, earlier.last(), observer).await?;
         earlier.retain(|snapshot| volumes.contains(&snapshot.volume));
-        Ok(Self { transfer: Transfer::new(client, store, status, observer).await?, volumes, earlier, _locks: locks })
+        let list = store.list().await?;
+        store.warn_of_locks(observer).await;
+        Ok(Self { client, status, observer, cluster, store, list, volumes, earlier, _locks: locks })
+    }
+
+    fn transfer(&mut self) -> Transfer<'_> {
+        let Self { client, status, observer, cluster, ref store, ref mut list, .. } = *self;
+        Transfer { client, status, cluster, store, list, label: None, observer }
     }
 
     /// Backs up the snapshots that are newer than the last backup of their volume. Interrupted runs have left them.
     pub async fn complete_interrupted(&mut self) -> Result<(), Error> {
-        for volume in &self.volumes {
-            let own: Vec<&SnapshotInfo> = self.earlier.iter().filter(|snapshot| snapshot.volume == *volume).collect();
-            let last_done = own.iter().rposition(|snapshot| !self.transfer.backups_of(snapshot).is_empty());
+        let (volumes, earlier, mut transfer) = (self.volumes.clone(), self.earlier.clone(), self.transfer());
+        for volume in volumes {
+            let own: Vec<&SnapshotInfo> = earlier.iter().filter(|snapshot| snapshot.volume == volume).collect();
+            let last_done = own.iter().rposition(|snapshot| !transfer.backups_of(snapshot).is_empty());
             for snapshot in &own[last_done.map_or(0, |last| last + 1)..] {
-                let backup = self.transfer.back_up(snapshot, false).await?;
-                self.transfer.observer.notice(&format!("completed the interrupted backup {}", short_id(backup.id)));
+                let backup = transfer.back_up(snapshot, false).await?;
+                transfer.observer.notice(&format!("completed the interrupted backup {}", short_id(backup.id)));
             }
         }
         Ok(())
@@ -113,10 +127,10 @@ impl<'a> Run<'a> {
 
     /// Snapshots all volumes at one instant, and returns the name.
     pub async fn snapshot(&self) -> Result<String, Error> {
-        let Store { place, env, .. } = &self.transfer.store;
+        let Store { place, env, .. } = &self.store;
         let name = snapshots::next_name(place, env.wall_millis(), &self.earlier);
         let request = CreateSnapshot { volumes: self.volumes.clone(), name: Some(name), ..CreateSnapshot::default() };
-        let created = self.transfer.client.create_snapshot(&request).await?;
+        let created = self.client.create_snapshot(&request).await?;
         Ok(created.name)
     }
 
@@ -124,20 +138,24 @@ impl<'a> Run<'a> {
     pub async fn finish(&mut self, name: &str, whole: bool) -> Result<Vec<Backup>, Error> {
         let backups = self.back_up(name, whole).await?;
         for snapshot in &self.earlier {
-            snapshots::delete(self.transfer.client, snapshot, self.transfer.observer).await;
+            snapshots::delete(self.client, snapshot, self.observer).await;
         }
         Ok(backups)
     }
 
     async fn back_up(&mut self, name: &str, whole: bool) -> Result<Vec<Backup>, Error> {
-        let snapshots = named(self.transfer.client, &self.volumes, name).await?;
-        self.transfer.back_up_all(&snapshots, whole).await.map_err(|cause| match cause {
+        let resumable = |cause| match cause {
             Error::Refused(mut refusal) => {
                 refusal.message.push_str("; the next run resumes this backup");
                 refusal.into()
             }
             other => other,
-        })
+        };
+        let mut backups = Vec::new();
+        for snapshot in named(self.client, &self.volumes, name).await? {
+            backups.push(self.transfer().back_up(&snapshot, whole).await.map_err(resumable)?);
+        }
+        Ok(backups)
     }
 }
 
@@ -156,9 +174,7 @@ async fn open(location: &Location, earlier: Option<&SnapshotInfo>, observer: &Ob
             Ok(store)
         }
         (None, Some(SnapshotInfo { volume, name, .. })) => {
-            if let Some(deletion) = location.deletion().await {
-                return Err(deletion);
-            }
+            location.check_not_deleted().await?;
             let text = format!(
                 "the repository at {place} had backups but is now missing; check the location and that it is mounted"
             );

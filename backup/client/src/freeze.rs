@@ -8,7 +8,6 @@ pub use crate::os::FreezeRecord;
 use crate::{Error, error, hypervisor, os};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -114,8 +113,8 @@ async fn thaw(env: &Env, domain: &str) -> Result<u32, Error> {
 
 /// The backup's side of the holder. Dropping it thaws the guest too, but does not wait for that.
 pub struct Freezer {
-    env: Env,
-    domain: String,
+    pub(crate) env: Env,
+    pub(crate) domain: String,
     command: Command,
     /// Where the holder records the freeze.
     node_dir: Option<PathBuf>,
@@ -123,20 +122,14 @@ pub struct Freezer {
 }
 
 impl Freezer {
-    /// `command` starts a process that calls [`hold`] for `domain`.
-    pub fn new(env: Env, domain: &str, command: std::process::Command) -> Self {
-        let mut command = Command::from(command);
-        // In its own process group, it and its `virsh` receive no signals from the terminal.
-        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        Self { env, domain: domain.to_owned(), command, node_dir: None, holder: None }
-    }
-
     /// The holder is `xsan virt hold-frozen`, of the program that is running. It records the freeze in `node_dir`.
     pub fn of_this_program(env: Env, domain: &str, node_dir: Option<PathBuf>) -> Self {
         // This path still works after an upgrade has replaced the program.
-        let mut holder = std::process::Command::new("/proc/self/exe");
-        holder.arg0("xsan").args(["virt", "hold-frozen", "--", domain]).args(&node_dir);
-        Self { node_dir, ..Self::new(env, domain, holder) }
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("xsan").args(["virt", "hold-frozen", "--", domain]).args(&node_dir);
+        // In its own process group, it and its `virsh` receive no signals from the terminal.
+        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        Self { env, domain: domain.to_owned(), command, node_dir, holder: None }
     }
 
     /// Freezes the guest. Returns the reason if that is impossible. Call [`Self::thaw`] in every case.

@@ -27,44 +27,23 @@ pub struct Guest {
     /// The target devices of its other disks, except removable media.
     pub skipped: Vec<String>,
     /// Its disks whose volumes were renamed or deleted.
-    #[serde(default)]
     pub misnamed: Vec<MisnamedDisk>,
     /// It runs, or is paused.
     pub is_active: bool,
     /// It is paused.
     pub is_paused: bool,
     /// It is a guest of Proxmox VE.
-    #[serde(default)]
     pub is_proxmox: bool,
     /// The operation for which Proxmox VE has locked it.
-    #[serde(default)]
     pub lock: Option<String>,
     /// Its backups have the state of a TPM.
-    #[serde(default)]
     pub has_tpm: bool,
     /// What no backup can contain, besides the skipped disks.
-    #[serde(default)]
     pub unsupported: Vec<String>,
     /// What its host stores for it, if that was asked for.
-    #[serde(default)]
-    pub files: Vec<HostFile>,
+    pub files: Vec<GuestFile>,
     /// The files that could not be read, and why.
-    #[serde(default)]
     pub unread: Vec<String>,
-}
-
-/// A [`GuestFile`], as it is sent between hosts.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct HostFile {
-    pub(crate) name: String,
-    pub(crate) size: u64,
-    pub(crate) content: Vec<u8>,
-}
-
-impl std::fmt::Debug for HostFile {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str(&self.name)
-    }
 }
 
 /// A disk of a [`Guest`].
@@ -162,9 +141,7 @@ impl Guest {
             }
         }
         if guest.has_files {
-            let files =
-                self.files.iter().cloned().map(|HostFile { name, size, content }| GuestFile { name, size, content });
-            store.repository.add_guest_files(guest.id, &Vec::from_iter(files)).await.map_err(|it| store.error(&it))?;
+            store.repository.add_guest_files(guest.id, &self.files).await.map_err(|cause| store.error(&cause))?;
         }
         store.repository.add_guest(&guest).await.map_err(|cause| store.error(&cause))?;
         Ok(guest)

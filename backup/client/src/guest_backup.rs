@@ -8,7 +8,7 @@ use crate::{Error, Location, Observer, error, plain, short_id};
 use xsan_api::ClusterStatus;
 use xsan_api::client::Client;
 use xsan_backup::{Backup, Consistency, GuestBackup};
-use xsan_env::{Env, quote};
+use xsan_env::quote;
 use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
 
 /// Whether a running guest's file systems are frozen for the snapshots.
@@ -89,14 +89,14 @@ pub async fn back_up_guest(
     if !options.allow_plain {
         plain::check(location, &status, &names, Some(&guest), observer).await?;
     }
-    let mut run = Run::begin(client, location, status.clone(), &names, observer).await?;
+    let mut run = Run::begin(client, location, &status, &names, observer).await?;
     run.complete_interrupted().await?;
-    let (snapshot, consistency) = snapshot_guest(&location.env, options, freezer, observer, run.snapshot()).await?;
+    let (snapshot, consistency) = snapshot_guest(options.freeze, freezer, observer, run.snapshot()).await?;
     // Its files must be from the time of the snapshots.
     let (before, guest) = (guest, Guest::describe(&status, &options.domain, true).await?);
     guest.check_unchanged(&before)?;
     let backups = run.finish(&snapshot, options.whole).await?;
-    let stored = guest.store(&run.transfer.store, run.transfer.cluster, &backups, consistency).await?;
+    let stored = guest.store(&run.store, run.cluster, &backups, consistency).await?;
     // The rest is worth keeping, but the caller must not take it for the entire guest.
     let volumes = Vec::from_iter(guest.volumes.iter().map(|volume| volume.id));
     if let Some(mut fault) = guest.naming_fault(&volumes).or_else(|| guest.file_fault()) {
@@ -112,13 +112,12 @@ fn freeze_required(text: String) -> Error {
 
 /// Runs `snapshot`, with the guest frozen if possible. Call [`Freezer::thaw`] afterwards, also if it fails or is cancelled.
 pub async fn snapshot_guest<T>(
-    env: &Env,
-    options: &GuestOptions,
+    freeze: Freeze,
     freezer: &mut Freezer,
     observer: &Observer,
     snapshot: impl Future<Output = Result<T, Error>> + Send,
 ) -> Result<(T, Consistency), Error> {
-    let (hypervisor, domain) = (hypervisor::of_this_host(), options.domain.as_str());
+    let (hypervisor, env, domain) = (hypervisor::of_this_host(), freezer.env.clone(), &freezer.domain.clone());
     let state = hypervisor.state(domain).await?;
     if !state.is_active() {
         let created = snapshot.await?;
@@ -131,13 +130,13 @@ pub async fn snapshot_guest<T>(
     }
     let not_frozen = |reason: &str| {
         let text = format!("guest {domain} was not frozen: {reason}");
-        if options.freeze == Freeze::Required {
+        if freeze == Freeze::Required {
             return Err(freeze_required(text));
         }
         observer.notice(&format!("warning: {text}; this backup is crash-consistent, as after a power failure"));
         Ok(Consistency::Crash)
     };
-    if options.freeze == Freeze::Never {
+    if freeze == Freeze::Never {
         return Ok((snapshot.await?, Consistency::Crash));
     }
     let obstacle = if state == State::Paused { Some("it is paused".into()) } else { freezer.freeze().await? };
@@ -166,6 +165,6 @@ pub async fn snapshot_guest<T>(
 fn has_left(state: &Result<State, Error>) -> bool {
     match state {
         Ok(state) => *state == State::Migrated,
-        Err(cause) => matches!(cause, Error::Refused(cause) if cause.kind == xsan_api::kind_name(NotFound)),
+        Err(cause) => matches!(cause, Error::Refused(cause) if cause.error_kind() == NotFound),
     }
 }

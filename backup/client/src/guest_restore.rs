@@ -226,7 +226,7 @@ async fn check_undefined(firmware: &Firmware) -> Result<(), Error> {
     let mut exists = libvirt.domains().await?.contains(&firmware.name);
     if let Some(uuid) = firmware.uuid.as_ref().filter(|_| !exists) {
         exists = match libvirt.state(uuid).await {
-            Err(Error::Refused(cause)) if cause.kind == xsan_api::kind_name(NotFound) => false,
+            Err(Error::Refused(cause)) if cause.error_kind() == NotFound => false,
             state => state.map(|_| true)?,
         };
     }

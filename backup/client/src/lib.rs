@@ -30,22 +30,19 @@ mod verify;
 pub use commands::Commands;
 pub use create::{CreateOptions, create};
 pub use definition::adapt_definition;
-pub use guest::HostFile;
 pub use guest::{Guest, GuestVolume};
-pub use guest_backup::list_guests;
-pub use guest_backup::{Freeze, GuestOptions, back_up_guest, snapshot_guest};
+pub use guest_backup::{Freeze, GuestOptions, back_up_guest, list_guests, snapshot_guest};
 pub use guest_restore::{GuestRestore, GuestRestoreOptions};
 pub use locks::{lock_mode, lock_policy};
 pub use observer::Observer;
-pub use prune::{Filter, Prune, PruneOptions, Retain};
+pub use prune::{Candidate, Prune, PruneOptions, Retain, retained};
 pub use restore::Restore;
 pub use schedules::run_schedules;
 pub use select::{Catalog, schedule_name, series, short_id};
 pub use store::{Location, Store, parse_place, read_key};
-pub use transfer::back_up_listed;
-pub use transfer::back_up_snapshots;
+pub use transfer::Transfer;
 pub use verify::{count_damaged, damaged_files, verify_remaining};
-pub use xsan_backup::{Backup, BackupId, Place, Progress, UserKey};
+pub use xsan_backup::{Backup, Place};
 
 /// Failures of the repository are reported in the same form as the daemon's refusals (docs/errors.md).
 pub type Error = xsan_api::client::ClientError;
@@ -53,21 +50,4 @@ pub type Error = xsan_api::client::ClientError;
 /// `next_step` is empty if there is no advice.
 fn error(kind: xsan_types::ErrorKind, message: impl Into<String>, next_step: &str) -> Error {
     xsan_api::ApiError::new(kind, message, next_step).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use xsan_api::client::Client;
-
-    #[test]
-    fn the_daemon_can_spawn_backups_and_prunes() {
-        fn is_send(_: impl Send) {}
-        let _ = |client: &Client, location: &Location, store: &Store, observer: &Observer, prune: &Prune| {
-            is_send(location.create());
-            is_send(back_up_snapshots(client, store, &[], observer));
-            is_send(Prune::plan(store, &PruneOptions::default()));
-            is_send(prune.run(store));
-        };
-    }
 }

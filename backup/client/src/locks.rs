@@ -1,6 +1,6 @@
 //! Describes the Object Lock of a repository (docs/use/locked-backups.md).
 
-use crate::Store;
+use crate::{Observer, Store};
 use xsan_api::text::{exact_duration, time_of};
 use xsan_backup::{LockMode, LockPolicy, LockSettings};
 
@@ -45,5 +45,10 @@ impl Store {
             Ok(settings) => self.warnings_of(&settings),
             Err(cause) => vec![format!("cannot read the lock period at {}: {cause}", self.place)],
         }
+    }
+
+    /// Reports them.
+    pub async fn warn_of_locks(&self, observer: &Observer) {
+        self.lock_warnings().await.iter().for_each(|warning| observer.notice(&format!("warning: {warning}")));
     }
 }

@@ -98,7 +98,7 @@ impl Prune {
     pub async fn run(&self, store: &Store) -> Result<Pruned, xsan_backup::Error> {
         let all = self.catalog.list.backups.iter().map(|backup| backup.id);
         let kept: Vec<BackupId> = all.filter(|id| !self.backups.contains(id)).collect();
-        let mut pruned = store.repository.prune_keeping(&self.backups, &kept, GIVEN_UP_AFTER).await?;
+        let mut pruned = store.repository.prune(&self.backups, &kept, GIVEN_UP_AFTER).await?;
         // Last, so that a prune that is refused leaves the guests' backups complete.
         store.repository.remove_guests(&self.guests).await?;
         pruned.bytes += store.repository.remove_unfinished().await?;
@@ -113,33 +113,43 @@ fn disks(guest: &GuestBackup) -> impl Iterator<Item = BackupId> {
 /// The backups of volumes that the rule keeps neither for their volume nor for their guest.
 fn outdated(catalog: &Catalog, rule: Retain<'_>, filter: Option<Filter<'_>>) -> BTreeSet<BackupId> {
     let backups = || catalog.list.backups.iter().filter(|backup| filter.is_none_or(|filter| filter(backup)));
-    let of_volumes = backups().map(|backup| {
-        let is_intact = !catalog.list.marked.contains_key(&backup.id);
-        ((backup.cluster, backup.volume, series(backup)), backup.made_at, backup.id, is_intact)
+    let of_volumes = backups().map(|it| {
+        let candidate = Candidate { made_at: it.made_at, id: it.id, is_intact: catalog.list.is_intact(it) };
+        ((it.cluster, it.volume, series(it)), candidate)
     });
     let guests = &catalog.guests.backups;
-    let of_guests =
-        guests.iter().map(|guest| ((guest.cluster, &guest.name), guest.made_at, guest.id, catalog.is_intact(guest)));
+    let of_guests = guests.iter().map(|it| {
+        ((it.cluster, &it.name), Candidate { made_at: it.made_at, id: it.id, is_intact: catalog.is_intact(it) })
+    });
     let (mut kept, kept_guests) = (kept(rule, of_volumes), kept(rule, of_guests));
     kept.extend(guests.iter().filter(|guest| kept_guests.contains(&guest.id)).flat_map(disks));
     backups().map(|backup| backup.id).filter(|id| !kept.contains(id)).collect()
 }
 
-/// Applies the rule to each series. Only intact backups displace others, because damage may be a passing fault of the store.
-fn kept<S: Copy + Ord>(rule: Retain<'_>, all: impl Iterator<Item = (S, u64, BackupId, bool)>) -> BTreeSet<BackupId> {
-    let mut groups: BTreeMap<S, Vec<(u64, BackupId, bool)>> = BTreeMap::new();
-    for (series, made_at, id, is_intact) in all {
-        groups.entry(series).or_default().push((made_at, id, is_intact));
-    }
-    let mut kept = BTreeSet::new();
-    for group in groups.values() {
-        let damaged = group.iter().filter(|(.., is_intact)| !is_intact).map(|(_, id, _)| Some(*id));
-        for extra in damaged.chain([None]) {
-            let counted = group.iter().filter(|(_, id, is_intact)| *is_intact || Some(*id) == extra);
-            kept.extend(rule(counted.map(|&(made_at, id, _)| (made_at, id)).collect()));
-        }
-    }
-    kept
+/// Applies the rule to each series.
+fn kept<S: Ord>(rule: Retain<'_>, all: impl Iterator<Item = (S, Candidate)>) -> BTreeSet<BackupId> {
+    let mut groups: BTreeMap<S, Vec<Candidate>> = BTreeMap::new();
+    all.for_each(|(series, candidate)| groups.entry(series).or_default().push(candidate));
+    groups.values().flat_map(|series| retained(rule, series)).collect()
+}
+
+/// A backup of a volume or a guest, as a retention rule sees it.
+#[derive(Clone, Copy)]
+pub struct Candidate {
+    /// The time of its snapshots, in milliseconds since 1970.
+    pub made_at: u64,
+    /// Its ID.
+    pub id: BackupId,
+    /// Whether no damage is known.
+    pub is_intact: bool,
+}
+
+/// What a rule keeps of one series, oldest first. Only intact backups displace others, because damage may be a passing fault of
+/// the store.
+pub fn retained(rule: Retain<'_>, series: &[Candidate]) -> BTreeSet<BackupId> {
+    let damaged = series.iter().filter(|it| !it.is_intact).map(|it| Some(it.id));
+    let counted = |extra| series.iter().filter(move |it| it.is_intact || Some(it.id) == extra);
+    damaged.chain([None]).flat_map(|extra| rule(counted(extra).map(|it| (it.made_at, it.id)).collect())).collect()
 }
 
 #[cfg(test)]

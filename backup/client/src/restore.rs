@@ -68,8 +68,8 @@ impl Restore {
             store.repository.restore(self.backup, Arc::new(Pieces(sender)), skip_damaged, observer.progress());
         let (read, written) = tokio::join!(reading, self.destination.write(pieces));
         written?;
-        let restored = read.map_err(|cause| store.error(&cause))?;
-        let lost: u64 = restored.lost.iter().map(|range| range.count * BLOCK_BYTES).sum();
+        let lost = read.map_err(|cause| store.error(&cause))?;
+        let lost: u64 = lost.iter().map(|range| range.count * BLOCK_BYTES).sum();
         if lost > 0 {
             let (lost, name) = (format_bytes(lost), &self.destination.volume().name);
             observer.notice(&format!("warning: {lost} of damaged data was skipped and reads as zeroes in {name}"));

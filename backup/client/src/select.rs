@@ -169,7 +169,7 @@ impl Catalog {
 
     /// Whether all disks of a guest's backup exist, and none is known to be damaged.
     pub fn is_intact(&self, guest: &GuestBackup) -> bool {
-        guest.disks.iter().all(|disk| self.disk(disk).is_some() && !self.list.marked.contains_key(&disk.backup))
+        guest.disks.iter().all(|disk| self.disk(disk).is_some_and(|backup| self.list.is_intact(backup)))
     }
 
     fn check_one_cluster(&self, noun: &str, named: &str, clusters: impl Iterator<Item = u128>) -> Result<(), Error> {
@@ -213,23 +213,12 @@ impl Catalog {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use xsan_backup::{Consistency, Provenance};
+    use xsan_backup::Provenance;
     use xsan_types::{ClusterId, VolumeId};
 
     pub fn backup(id: u128, name: &str, volume: u64, made_at: u64) -> Backup {
-        Backup {
-            id: BackupId(id << 96),
-            cluster: ClusterId(1),
-            volume: VolumeId(volume),
-            name: name.into(),
-            snapshot: String::new(),
-            bytes: 0,
-            made_at,
-            base: None,
-            sent_bytes: 0,
-            label: None,
-            provenance: Provenance::default(),
-        }
+        let (id, volume) = (BackupId(id << 96), VolumeId(volume));
+        Backup { id, volume, name: name.into(), made_at, ..Backup::default() }
     }
 
     pub fn catalog(backups: Vec<Backup>) -> Catalog {
@@ -242,19 +231,8 @@ pub(crate) mod tests {
     }
 
     pub fn guest(id: u128, made_at: u64, disks: &[u128]) -> GuestBackup {
-        let disk = |id: &u128| GuestDisk { target: String::new(), volume: String::new(), backup: BackupId(id << 96) };
-        GuestBackup {
-            id: BackupId(id << 96),
-            cluster: ClusterId(1),
-            made_at,
-            consistency: Consistency::Frozen,
-            name: "web".into(),
-            definition: String::new(),
-            disks: disks.iter().map(disk).collect(),
-            skipped: Vec::new(),
-            platform: xsan_backup::Platform::Libvirt,
-            has_files: false,
-        }
+        let disks = disks.iter().map(|id| GuestDisk { backup: BackupId(id << 96), ..GuestDisk::default() }).collect();
+        GuestBackup { id: BackupId(id << 96), made_at, name: "web".into(), disks, ..GuestBackup::default() }
     }
 
     #[test]

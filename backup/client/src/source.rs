@@ -4,11 +4,11 @@ use crate::maps::{self, Map};
 use crate::{Error, error, snapshots};
 use std::io;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 use tokio::sync::Semaphore;
 use xsan_api::client::Client;
 use xsan_api::{SnapshotInfo, VolumeInfo};
 use xsan_backup::{Change, Source};
+use xsan_env::Mutex;
 use xsan_env::net::Stream;
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::client::{ClientError, Negotiation};
@@ -106,10 +106,9 @@ impl Source for Snapshot {
         Box::pin(async move {
             let _permit = self.permits.acquire().await.map_err(io::Error::other)?;
             // Only a read that was cancelled does not return its connection, and that ends the backup.
-            let disk = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
-            let mut disk = disk.ok_or(io::ErrorKind::NotConnected)?;
+            let mut disk = self.idle.lock().pop().ok_or(io::ErrorKind::NotConnected)?;
             let read = disk.read(range.start.0 * BLOCK_BYTES, range.count * BLOCK_BYTES).await;
-            self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(disk);
+            self.idle.lock().push(disk);
             read.map_err(failed)
         })
     }

@@ -65,9 +65,10 @@ pub fn read_key(path: &Path) -> Result<UserKey, Error> {
 
 /// A place that has a repository, or where one can be created.
 pub struct Location {
-    pub(crate) env: Env,
+    env: Env,
     pub(crate) place: Place,
-    objects: Arc<dyn Objects>,
+    /// The objects at the place.
+    pub objects: Arc<dyn Objects>,
     key: Option<UserKey>,
     commands: Commands,
 }
@@ -81,7 +82,8 @@ pub struct Store {
     pub repository: Repository,
     /// The commands that messages about it suggest.
     pub commands: Commands,
-    pub(crate) env: Env,
+    /// Runs what hashes and decrypts.
+    pub env: Env,
 }
 
 impl Location {
@@ -113,37 +115,22 @@ impl Location {
         self.key.is_some()
     }
 
-    /// The objects at the place.
-    pub fn objects(&self) -> &Arc<dyn Objects> {
-        &self.objects
-    }
-
     /// Opens the repository, which must exist.
     pub async fn open(&self) -> Result<Store, Error> {
-        self.store_unless_deleted(Repository::open(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await)
-            .await
+        self.store(Repository::open(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await).await
     }
 
-    /// Says how to read the repository, if it is hidden by delete markers.
-    pub async fn deletion(&self) -> Option<Error> {
-        let Place::S3 { bucket, prefix } = &self.place else { return None };
-        let at = xsan_backup::deleted_at(&*self.objects).await.ok()??;
+    /// Fails if the repository is hidden by delete markers, and says how to read it.
+    pub async fn check_not_deleted(&self) -> Result<(), Error> {
+        let Place::S3 { bucket, prefix } = &self.place else { return Ok(()) };
+        let Ok(Some(at)) = xsan_backup::deleted_at(&*self.objects).await else { return Ok(()) };
         let text =
             format!("{}: the repository was deleted at {}, but the bucket has older versions", self.place, time_of(at));
         let list = self.commands.at(&with_time(bucket.clone(), prefix, at.saturating_sub(1000))).list();
         let next = format!(
             "read it as of a time before the deletion began, for example with `{list}`; send new backups to another prefix"
         );
-        Some(error(ErrorKind::NotFound, text, &next))
-    }
-
-    async fn store_unless_deleted(&self, opened: Result<Repository, RepositoryError>) -> Result<Store, Error> {
-        if matches!(opened, Err(RepositoryError::NoRepository | RepositoryError::HeadMissing))
-            && let Some(deletion) = self.deletion().await
-        {
-            return Err(deletion);
-        }
-        self.store(opened)
+        Err(error(ErrorKind::NotFound, text, &next))
     }
 
     /// Fails unless the place is a bucket with Object Lock.
@@ -156,7 +143,7 @@ impl Location {
     pub async fn find(&self) -> Result<Option<Store>, Error> {
         match Repository::open(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await {
             Err(RepositoryError::NoRepository) => Ok(None),
-            opened => self.store_unless_deleted(opened).await.map(Some),
+            opened => self.store(opened).await.map(Some),
         }
     }
 
@@ -166,17 +153,15 @@ impl Location {
             let blank = || error(ErrorKind::Invalid, "the key file contains no text", &format!("{CREATE_KEY} FILE"));
             return self.find().await?.ok_or_else(blank);
         }
-        self.store_unless_deleted(
-            Repository::create(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await,
-        )
-        .await
+        self.store(Repository::create(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await).await
     }
 
-    fn store(&self, opened: Result<Repository, RepositoryError>) -> Result<Store, Error> {
+    async fn store(&self, opened: Result<Repository, RepositoryError>) -> Result<Store, Error> {
+        if matches!(opened, Err(RepositoryError::NoRepository | RepositoryError::HeadMissing)) {
+            self.check_not_deleted().await?;
+        }
         let repository = opened.map_err(|cause| describe(&self.place, &self.commands, &cause))?;
-        // A repository opens with a key only if it is encrypted.
-        let place = self.place.clone();
-        Ok(Store { place, repository, commands: self.commands.clone(), env: self.env.clone() })
+        Ok(Store { place: self.place.clone(), repository, commands: self.commands.clone(), env: self.env.clone() })
     }
 }
 
@@ -191,12 +176,6 @@ impl Store {
     /// Whether it is read as of an earlier time.
     pub fn is_read_only(&self) -> bool {
         split_time(&self.place).is_some()
-    }
-
-    /// The same repository, with a label of at most 128 bytes for new backups.
-    #[must_use]
-    pub fn with_label(self, label: &str) -> Self {
-        Self { repository: self.repository.with_label(label), ..self }
     }
 
     /// All backups of volumes.

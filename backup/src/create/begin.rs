@@ -1,6 +1,5 @@
 //! Says what a backup needs of others, then looks whether that is still there (docs/design/object-storage.md#creating-a-backup).
 
-use super::NewBackup;
 use crate::error::Error;
 use crate::format::Fault;
 use crate::format::guard::Kind;
@@ -11,6 +10,7 @@ use crate::listing::read_unlisted;
 use crate::packs::Listing;
 use crate::repository::Repository;
 use std::collections::BTreeSet;
+use std::ops::ControlFlow::{self, Break, Continue};
 
 /// A backup that has its draft.
 pub struct Begun {
@@ -24,57 +24,34 @@ pub struct Begun {
     pub sent: Listing,
 }
 
-pub enum Start {
-    /// An earlier try had done everything but tell so.
-    Complete(Box<Backup>),
-    Begun(Box<Begun>),
-}
-
-pub async fn begin(repository: &Repository, bytes: u64, new: NewBackup) -> Result<Start, Error> {
+/// It breaks with the backup if an earlier try had done everything but tell so.
+pub async fn begin(repository: &Repository, bytes: u64, new: Backup) -> Result<ControlFlow<Backup, Begun>, Error> {
     let base = match new.base {
         Some(base) => Some(read_base(repository, base, &new).await?),
         None => None,
     };
-    let backup = Backup {
-        id: BackupId(repository.env.random_u128()),
-        cluster: new.cluster,
-        volume: new.volume,
-        name: new.name,
-        snapshot: new.snapshot,
-        bytes,
-        made_at: new.made_at.unwrap_or_else(|| repository.env.wall_millis()),
-        base: new.base,
-        sent_bytes: 0,
-        label: repository.label.clone(),
-        provenance: repository.provenance,
-    };
+    let backup = Backup { id: BackupId(repository.env.random_u128()), bytes, sent_bytes: 0, ..new };
     let tries = match earlier_tries(repository, &backup).await? {
-        Tries::Complete(backup) => return Ok(Start::Complete(backup)),
-        Tries::Drafts(tries) => tries,
+        Break(complete) => return Ok(Break(complete)),
+        Continue(tries) => tries,
     };
     let base_bytes = base.as_ref().map_or(0, |base| base.backup.bytes);
     let runs = base.map(|base| base.runs).unwrap_or_default();
     let draft = Record { backup, runs, drafts: tries };
     let object = record::encode(&repository.key, Kind::Draft, &draft, repository.salt());
     repository.objects.put(name::draft(draft.backup.id), object).await?;
-    look_again(repository, draft, base_bytes).await.map(|begun| Start::Begun(Box::new(begun)))
+    look_again(repository, draft, base_bytes).await.map(Continue)
 }
 
-async fn read_base(repository: &Repository, id: BackupId, new: &NewBackup) -> Result<Record, Error> {
+async fn read_base(repository: &Repository, id: BackupId, new: &Backup) -> Result<Record, Error> {
     let base = match repository.backup(id).await {
         Err(Error::Unknown(id)) => return Err(Error::BaseGone(id)),
         result => result?,
     };
-    let is_same = base.backup.cluster == new.cluster && base.backup.volume == new.volume;
-    if is_same { Ok(base) } else { Err(Error::BaseOther(id)) }
+    if base.backup.has_volume_of(new) { Ok(base) } else { Err(Error::BaseOther(id)) }
 }
 
-enum Tries {
-    Complete(Box<Backup>),
-    Drafts(Vec<BackupId>),
-}
-
-async fn earlier_tries(repository: &Repository, new: &Backup) -> Result<Tries, Error> {
+async fn earlier_tries(repository: &Repository, new: &Backup) -> Result<ControlFlow<Backup, Vec<BackupId>>, Error> {
     // Nothing is lost by not knowing what an unreadable one has sent.
     let drafts = read_unlisted(repository.ids(name::DRAFTS).await?, |id| repository.draft(id)).await?;
     let key = |backup: &Backup| (backup.cluster, backup.volume, backup.snapshot.clone(), backup.base, backup.bytes);
@@ -85,14 +62,14 @@ async fn earlier_tries(repository: &Repository, new: &Backup) -> Result<Tries, E
             Ok(Root::Backup(backup)) => {
                 repository.objects.put(name::completed(id), Vec::new()).await?;
                 repository.objects.delete(vec![name::draft(id)]).await?;
-                return Ok(Tries::Complete(Box::new(backup)));
+                return Ok(Break(backup));
             }
             Err(Fault::Missing) => tries.push(id),
             // Given up, or damaged.
             _ => {}
         }
     }
-    Ok(Tries::Drafts(tries))
+    Ok(Continue(tries))
 }
 
 /// The draft is written: what is there now stays there for this backup.

@@ -13,8 +13,9 @@ use crate::repository::Repository;
 use crate::view::{Input, OnDamage, RunReader, View};
 use crate::volume::{OnProgress, Progress, Source};
 use futures::{StreamExt, TryStreamExt};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use xsan_env::Mutex;
 use xsan_types::BLOCK_BYTES;
 
 /// An extent in the index takes about so many bytes.
@@ -36,21 +37,19 @@ pub async fn write(
 
     let senders = Arc::new(Mutex::new(Senders::default()));
     let sent_bytes = Arc::new(AtomicU64::new(0));
-    let progress = Mutex::new(Progress { done: 0, total: data_bytes });
+    let mut progress = Progress { done: 0, total: data_bytes };
     let new = send::send(repository, begun, source.clone(), changes()).map_ok({
         let (senders, sent_bytes) = (senders.clone(), sent_bytes.clone());
         move |sent| {
-            let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
             progress.done += sent.step.data_blocks * BLOCK_BYTES;
-            on_progress(*progress);
+            on_progress(progress);
             sent_bytes.fetch_add(sent.bytes, Ordering::Relaxed);
-            sent.step.extents(senders.lock().unwrap_or_else(PoisonError::into_inner).number(sent.sender))
+            sent.step.extents(senders.lock().number(sent.sender))
         }
     });
     let mut inputs = vec![Input::New(new.boxed(), Vec::new().into_iter())];
     for run in taken {
-        let mut senders = senders.lock().unwrap_or_else(PoisonError::into_inner);
-        inputs.push(Input::Run(Box::new(RunReader::new(repository, run, &mut senders, OnDamage::Fail))));
+        inputs.push(Input::Run(Box::new(RunReader::new(repository, run, &mut senders.lock(), OnDamage::Fail))));
     }
     // With no older run below, zeroes need not be told of.
     let run = write_run(repository, begun.draft.backup.id, View::new(inputs), &senders, !kept.is_empty()).await?;
@@ -95,7 +94,7 @@ async fn write_run(
             parts.push(write_part(repository, writer, parts.len(), part).await?);
         }
     }
-    let finished = run.finish(&senders.lock().unwrap_or_else(PoisonError::into_inner)).map_err(damaged)?;
+    let finished = run.finish(&senders.lock()).map_err(damaged)?;
     if let Some(part) = finished.part {
         parts.push(write_part(repository, writer, parts.len(), part).await?);
     }

@@ -12,30 +12,14 @@ use crate::format::record::{self, Backup, Record, Root, TEXT_BYTES_MAX};
 use crate::index::LBA_END;
 use crate::repository::Repository;
 use crate::volume::{OnProgress, Source};
-use begin::Start;
+use std::ops::ControlFlow;
 use std::sync::Arc;
-use xsan_types::{BLOCK_BYTES, ClusterId, VolumeId};
-
-/// What a backup is of.
-#[derive(Clone, Debug)]
-pub struct NewBackup {
-    /// The cluster.
-    pub cluster: ClusterId,
-    /// The volume.
-    pub volume: VolumeId,
-    /// Its name, for people.
-    pub name: String,
-    /// Identity of the snapshot: whatever has the same one must have the same content, for ever. A name that people give is none.
-    /// It should end with `@` and a number that grows with each snapshot of the volume, which then orders its backups.
-    pub snapshot: String,
-    /// When it was made, in milliseconds since 1970; `None`: just now.
-    pub made_at: Option<u64>,
-    /// The backup that the source names the changes since; without one, the source names all data.
-    pub base: Option<BackupId>,
-}
+use xsan_types::BLOCK_BYTES;
 
 impl Repository {
     /// Makes a backup. What an earlier try of the same snapshot has sent is not sent again; if that was complete, it is answered.
+    ///
+    /// `new` describes it, except for its ID and its sizes. With a base, the source names the changes since that, and otherwise all data.
     ///
     /// # Errors
     /// When the base is gone or damaged (make a whole backup then), and when the volume or the store fails. To call it
@@ -43,26 +27,25 @@ impl Repository {
     pub async fn back_up(
         &self,
         source: Arc<dyn Source>,
-        new: NewBackup,
+        new: Backup,
         on_progress: OnProgress,
     ) -> Result<Backup, Error> {
         let backup = self.store(source, new, Arc::clone(&on_progress)).await?;
         self.lock_backup(backup.id, &on_progress).await.map(|()| backup)
     }
 
-    async fn store(&self, source: Arc<dyn Source>, new: NewBackup, on_progress: OnProgress) -> Result<Backup, Error> {
+    async fn store(&self, source: Arc<dyn Source>, new: Backup, on_progress: OnProgress) -> Result<Backup, Error> {
         let blocks = source.bytes() / BLOCK_BYTES;
         let is_whole = source.bytes().is_multiple_of(BLOCK_BYTES) && blocks <= LBA_END;
-        let longest = new.name.len().max(new.snapshot.len()).max(self.label.as_ref().map_or(0, String::len));
+        let longest = new.name.len().max(new.snapshot.len()).max(new.label.as_ref().map_or(0, String::len));
         if !is_whole || longest > TEXT_BYTES_MAX {
             return Err(Error::SourceShape);
         }
         let begun = match begin::begin(self, source.bytes(), new).await? {
-            Start::Complete(backup) => return Ok(*backup),
-            Start::Begun(begun) => Arc::new(*begun),
+            ControlFlow::Break(complete) => return Ok(complete),
+            ControlFlow::Continue(begun) => Arc::new(begun),
         };
-        let written = index::write(self, &begun, source, on_progress).await;
-        let (runs, sent_bytes) = match written {
+        let (runs, sent_bytes) = match index::write(self, &begun, source, on_progress).await {
             Ok(written) => written,
             Err(error) => return Err(self.or_given_up(begun.draft.backup.id, error).await),
         };

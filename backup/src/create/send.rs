@@ -9,7 +9,6 @@ use crate::repository::Repository;
 use crate::volume::Source;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use xsan_types::{BLOCK_BYTES, BlockRange, Lba};
@@ -80,21 +79,18 @@ fn steps(
     changes: BoxStream<'static, Result<Change, Error>>,
     pack_blocks: u64,
 ) -> BoxStream<'static, Result<Step, Error>> {
-    let state = (changes, Planner::new(pack_blocks), None::<Change>, VecDeque::new());
-    stream::try_unfold(state, |(mut changes, mut planner, mut rest, mut ready)| async move {
+    let state = (changes, Planner::new(pack_blocks), None::<Change>);
+    stream::try_unfold(state, |(mut changes, mut planner, mut rest)| async move {
         loop {
-            if let Some(step) = ready.pop_front() {
-                return Ok(Some((step, (changes, planner, rest, ready))));
-            }
-            let mut change = match rest.take() {
-                Some(change) => change,
-                None => match changes.next().await {
-                    Some(change) => change?,
-                    None => return Ok(planner.finish().map(|step| (step, (changes, planner, rest, ready)))),
-                },
+            let next = if rest.is_some() { rest } else { changes.try_next().await? };
+            let Some(mut change) = next else {
+                return Ok(planner.finish().map(|step| (step, (changes, planner, None))));
             };
-            ready.extend(planner.take(&mut change));
+            let full = planner.take(&mut change);
             rest = Some(change).filter(|change| change.range.count > 0);
+            if let Some(step) = full {
+                return Ok(Some((step, (changes, planner, rest))));
+            }
         }
     })
     .boxed()
@@ -130,7 +126,7 @@ async fn sent_before(repository: &Repository, begun: &Begun, step: &Step) -> Res
 
 async fn pack(repository: &Repository, id: BackupId, source: Arc<dyn Source>, step: &Step) -> Result<Vec<u8>, Error> {
     let (key, salt) = (&repository.key, repository.salt());
-    let mut writer = PackWriter::new(key, id, step.pack, salt, step.data_blocks, repository.compress);
+    let mut writer = PackWriter::new(key, id, step.pack, salt, step.data_blocks);
     for pieces in step.pieces(PIECE_BLOCKS).chunks(PIECES_AT_ONCE) {
         let read = stream::iter(pieces.to_vec()).map(|ranges| read_piece(source.clone(), ranges));
         let read: Vec<Vec<u8>> = read.buffered(PIECES_AT_ONCE).try_collect().await.map_err(Error::Source)?;

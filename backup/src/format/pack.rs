@@ -32,31 +32,23 @@ pub struct PackWriter {
     object: Guarded,
     lengths: Vec<u32>,
     blocks: u64,
-    compress: bool,
 }
 
 impl PackWriter {
     /// For `blocks` blocks.
-    pub fn new(
-        key: &RepositoryKey,
-        id: BackupId,
-        number: u32,
-        salt: [u8; SALT_BYTES],
-        blocks: u64,
-        compress: bool,
-    ) -> Self {
+    pub fn new(key: &RepositoryKey, id: BackupId, number: u32, salt: [u8; SALT_BYTES], blocks: u64) -> Self {
         assert!((1..=PACK_BLOCKS).contains(&blocks), "a pack of {blocks} blocks");
         let pieces = blocks.div_ceil(PIECE_BLOCKS) as usize;
         let room = TABLE_END as usize - HEADER_BYTES + pieces * STORED_PIECE_BYTES_MAX;
         let mut object = Guarded::new(key, Kind::Pack, &name::pack_stem(id, number), salt, room);
         object.reserve(TABLE_BYTES);
-        Self { object, lengths: Vec::with_capacity(pieces), blocks, compress }
+        Self { object, lengths: Vec::with_capacity(pieces), blocks }
     }
 
     /// Adds the next piece: [`PIECE_BYTES`], or what is left for the last one.
     pub fn add(&mut self, blocks: &[u8]) {
         let number = self.lengths.len() as u32 + 1;
-        let length = self.object.piece(number, |into| squeeze(blocks, self.compress, into));
+        let length = self.object.piece(number, |into| squeeze(blocks, true, into));
         self.lengths.push(length as u32);
     }
 
@@ -154,7 +146,7 @@ mod tests {
     }
 
     fn pack(key: &RepositoryKey, blocks: &[u8]) -> Vec<u8> {
-        let mut writer = PackWriter::new(key, ID, 2, [9; SALT_BYTES], blocks.len() as u64 / BLOCK_BYTES, true);
+        let mut writer = PackWriter::new(key, ID, 2, [9; SALT_BYTES], blocks.len() as u64 / BLOCK_BYTES);
         blocks.chunks(PIECE_BYTES).for_each(|piece| writer.add(piece));
         writer.finish(&[8; 32])
     }

@@ -12,7 +12,8 @@ use futures::future::{try_join, try_join_all};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use xsan_env::Mutex;
 use xsan_types::BLOCK_BYTES;
 
 /// Packs whose sizes are listed and cached together: those of one [`name::shelf`].
@@ -83,7 +84,7 @@ impl Pieces {
         let packs = slices.chunk_by(|one, next| one.pack == next.pack);
         let packs: Vec<_> = packs.map(|slices| self.read_pack(slices, &output)).collect();
         stream::iter(packs).buffer_unordered(SMALL_AT_ONCE).try_collect::<()>().await?;
-        Ok(output.into_inner().unwrap_or_else(PoisonError::into_inner))
+        Ok(output.into_inner())
     }
 
     /// Claims the pieces that nobody has or fetches, and fetches neighbours with one request. The fetches do not wait
@@ -197,7 +198,7 @@ impl Pieces {
 /// Copies the slices of a pack that lie in `piece`.
 fn copy(slices: &[Slice], piece: usize, blocks: &[u8], output: &Mutex<Vec<u8>>) -> Result<(), Fault> {
     let bytes = |first: u64, count: u64| (first * BLOCK_BYTES) as usize..((first + count) * BLOCK_BYTES) as usize;
-    let mut output = output.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut output = output.lock();
     let first = slices.partition_point(|slice| slice.piece < piece);
     for slice in slices[first..].iter().take_while(|slice| slice.piece == piece) {
         output[bytes(slice.to, slice.count)].copy_from_slice(blocks.get(bytes(slice.from, slice.count)).ok_or(BEHIND)?);

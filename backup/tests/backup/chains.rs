@@ -33,7 +33,7 @@ async fn chain(seed: u64) {
         if random.one_in(3) {
             let gone: Vec<Kept> = kept.extract_if(.., |_| random.one_in(2)).collect();
             let gone: Vec<_> = gone.iter().map(|kept| kept.backup.id).collect();
-            repository.prune(&gone, Duration::MAX).await.unwrap();
+            repository.prune(&gone, &[], Duration::MAX).await.unwrap();
         }
         if snapshot % 4 == 3 {
             for kept in &kept {
@@ -55,7 +55,7 @@ async fn chain(seed: u64) {
     kept.sort_by_key(|kept| kept.backup.id);
     assert!(listed.iter().eq(kept.iter().map(|kept| &kept.backup)), "seed {seed}");
     let all: Vec<_> = listed.iter().map(|backup| backup.id).collect();
-    repository.prune(&all, Duration::MAX).await.unwrap();
+    repository.prune(&all, &[], Duration::MAX).await.unwrap();
     assert_eq!(names(&objects).await, [""; 0], "seed {seed}: nothing stays of nothing");
 }
 

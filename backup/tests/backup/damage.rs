@@ -35,8 +35,8 @@ async fn assert_told(repository: &Repository, kept: &[Kept], context: &str) -> u
         let target = Empty::new(kept.backup.bytes);
         let is_gone = match repository.restore(id, target.clone(), true, quiet()).await {
             Ok(restored) => {
-                assert_eq!(told.map_or(&[][..], |told| &told.ranges), restored.lost, "{context}");
-                let lost: BTreeSet<u64> = restored.lost.iter().flat_map(|range| range.start.0..range.end().0).collect();
+                assert_eq!(told.map_or(&[][..], |told| &told.ranges), restored, "{context}");
+                let lost: BTreeSet<u64> = restored.iter().flat_map(|range| range.start.0..range.end().0).collect();
                 assert_eq!(told.map_or(0, |told| told.blocks), lost.len() as u64, "{context}");
                 let differences = target.differences(&kept.volume);
                 assert!(differences.iter().all(|lba| lost.contains(lba)), "{context}: wrong data, and nobody is told");
@@ -126,10 +126,10 @@ async fn a_prune_deletes_nothing_while_a_root_is_damaged() {
     objects.put(name, vec![1; 600]).await.unwrap();
     assert_eq!(repository.list().await.unwrap().damaged.len(), 1);
     let before = names(&objects).await.len();
-    let error = repository.prune(&[], Duration::MAX).await.unwrap_err();
+    let error = repository.prune(&[], &[], Duration::MAX).await.unwrap_err();
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
     assert_eq!(names(&objects).await.len(), before);
-    repository.prune(&[damaged], Duration::MAX).await.unwrap();
+    repository.prune(&[damaged], &[], Duration::MAX).await.unwrap();
     assert_eq!(assert_told(&repository, &[kept[0].clone(), kept[2].clone()], "pruned").await, 0);
 }
 

@@ -98,7 +98,7 @@ async fn a_backup_goes_on_after_any_fault_and_damages_none() {
             for kept in &kept {
                 assert_restores(&repository, kept, &context).await;
             }
-            repository.prune(&[], Duration::ZERO).await.unwrap();
+            repository.prune(&[], &[], Duration::ZERO).await.unwrap();
             assert!(!names(&objects).await.iter().any(|name| name.starts_with("drafts/")), "{context}");
             assert_restores(&repository, kept.last().unwrap(), &context).await;
             if is_over {
@@ -119,7 +119,7 @@ async fn a_prune_goes_on_after_any_fault_and_damages_none() {
             let gone: Vec<_> = kept.drain(..2).map(|kept| kept.backup.id).collect();
             let faulty = Faulty::new(&objects, fault(kind, at));
             let tried = match open(faulty.clone()).await {
-                Ok(repository) => repository.prune(&gone, Duration::ZERO).await.map(drop),
+                Ok(repository) => repository.prune(&gone, &[], Duration::ZERO).await.map(drop),
                 Err(error) => Err(error),
             };
             let repository = open(objects.clone()).await.unwrap();
@@ -129,9 +129,9 @@ async fn a_prune_goes_on_after_any_fault_and_damages_none() {
                 let marks = objects.list("prunes/".into()).await.unwrap();
                 objects.delete(marks.into_iter().map(|mark| mark.name).collect()).await.unwrap();
             }
-            repository.prune(&gone, Duration::ZERO).await.unwrap();
+            repository.prune(&gone, &[], Duration::ZERO).await.unwrap();
             assert_restores(&repository, &kept[0], &context).await;
-            repository.prune(&[kept[0].backup.id], Duration::ZERO).await.unwrap();
+            repository.prune(&[kept[0].backup.id], &[], Duration::ZERO).await.unwrap();
             assert_eq!(names(&objects).await, [""; 0], "{context}");
             if faulty.requests.load(std::sync::atomic::Ordering::SeqCst) <= at {
                 break;

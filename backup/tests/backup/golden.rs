@@ -4,14 +4,15 @@
 //! layout needs a new version and new files beside the old ones; `XSAN_GOLDEN=write` makes the files of the newest.
 
 use crate::store::{Faulty, memory, names};
-use crate::support::{Kept, Volume, assert_reads, assert_restores, back_up};
+use crate::support::{Kept, Snapshot, Volume, assert_reads, assert_restores, new_backup, quiet};
 use std::any::Any;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use xsan_backup::{
-    BackupId, Consistency, Fault, GuestBackup, GuestDisk, GuestFile, Objects, Platform, Repository, UserKey,
+    Backup, BackupId, Consistency, Error, Fault, GuestBackup, GuestDisk, GuestFile, Objects, Platform, Repository,
+    UserKey,
 };
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, OsRuntime, Runtime, TaskHandle};
@@ -54,6 +55,12 @@ pub fn repeated() -> Env {
     Env::new(Arc::new(Repeated { machine, drawn: AtomicU64::new(1) }))
 }
 
+async fn back_up(repository: &Repository, volume: &Volume, snapshot: u64, base: Option<&Kept>) -> Result<Kept, Error> {
+    let new = Backup { made_at: repeated().wall_millis(), ..new_backup(snapshot, base.map(|base| base.backup.id)) };
+    let backup = repository.back_up(Snapshot::new(volume, base.map(|base| &base.volume)), new, quiet()).await?;
+    Ok(Kept { backup, volume: volume.clone() })
+}
+
 fn volumes() -> [Volume; 2] {
     let mut volume = Volume((0..70).map(|lba| if lba % 10 < 3 { 0 } else { 1 + lba / 8 }).collect());
     let first = volume.clone();
@@ -76,7 +83,7 @@ async fn write(user: Option<UserKey>) -> Arc<dyn Objects> {
         back_up(&repository, &second, snapshot, None).await.unwrap_err();
         if snapshot == 2 {
             let repository = Repository::open(env.clone(), objects.clone(), user.clone()).await.unwrap();
-            assert_eq!(repository.prune(&[], Duration::ZERO).await.unwrap().given_up, 1);
+            assert_eq!(repository.prune(&[], &[], Duration::ZERO).await.unwrap().given_up, 1);
         }
     }
     objects
@@ -131,7 +138,7 @@ async fn golden(file: &str, user: Option<UserKey>) {
         assert_restores(&repository, &kept, file).await;
         assert_reads(&repository, &kept, &mut xsan_types::Random::new(1), file).await;
     }
-    let pruned = repository.prune(&[], Duration::MAX).await.unwrap();
+    let pruned = repository.prune(&[], &[], Duration::MAX).await.unwrap();
     assert_eq!((pruned.unfinished, pruned.given_up), (1, 0));
     assert_eq!(names(&objects).await.iter().filter(|name| name.starts_with("backups/")).count(), 3);
     assert!(bytes == now, "{file}: the layout of version 1 has changed: make it version 2");
@@ -150,8 +157,9 @@ async fn an_encrypted_repository_of_version_1_is_read_and_still_written_alike() 
 #[tokio::test]
 async fn a_guest_record_and_a_label_of_version_1_are_read_and_still_written_alike() {
     let (objects, user) = (memory(), UserKey::new(b"a key"));
-    let repository = Repository::create(repeated(), objects.clone(), user.clone()).await.unwrap().with_label("nightly");
-    let backup = back_up(&repository, &Volume(vec![1]), 0, None).await.unwrap().backup;
+    let repository = Repository::create(repeated(), objects.clone(), user.clone()).await.unwrap();
+    let new = Backup { made_at: repeated().wall_millis(), label: Some("nightly".into()), ..new_backup(0, None) };
+    let backup = repository.back_up(Snapshot::new(&Volume(vec![1]), None), new, quiet()).await.unwrap();
     let guest = GuestBackup {
         id: BackupId(0xfeed),
         cluster: backup.cluster,
@@ -172,7 +180,7 @@ async fn a_guest_record_and_a_label_of_version_1_are_read_and_still_written_alik
 
     let objects = from_file(memory(), &bytes).await;
     let repository = Repository::open(repeated(), objects.clone(), user).await.unwrap();
-    repository.prune(&[], Duration::ZERO).await.unwrap();
+    repository.prune(&[], &[], Duration::ZERO).await.unwrap();
     assert_eq!(repository.list().await.unwrap().backups[0].label.as_deref(), Some("nightly"));
     assert_eq!(repository.guests().await.unwrap().backups, std::slice::from_ref(&guest));
 
@@ -208,7 +216,7 @@ async fn the_files_of_a_guest_are_read_still_written_alike_and_deleted_with_thei
 
     let objects = from_file(memory(), &bytes).await;
     let repository = Repository::open(repeated(), objects.clone(), user).await.unwrap();
-    repository.prune(&[], Duration::ZERO).await.unwrap();
+    repository.prune(&[], &[], Duration::ZERO).await.unwrap();
     assert_eq!(repository.guests().await.unwrap().backups, std::slice::from_ref(&guest));
     assert_eq!(repository.guest_files(&guest).await.unwrap(), Ok(files));
     repository.remove_guests(&[guest.id]).await.unwrap();

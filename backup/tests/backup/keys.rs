@@ -1,7 +1,7 @@
 //! Encryption, as a user and a curious store meet it.
 
 use crate::store::{memory, names};
-use crate::support::{Volume, assert_restores, back_up, env};
+use crate::support::{Volume, assert_restores, back_up, block, env};
 use std::sync::Arc;
 use xsan_backup::{Error, Objects, Repository, UserKey};
 
@@ -43,14 +43,15 @@ async fn who_has_a_key_never_sends_anything_in_the_clear() {
 #[tokio::test]
 async fn a_store_finds_no_content_name_or_place_in_what_it_holds() {
     let objects = memory();
-    let repository = Repository::create(env(), objects.clone(), key("a")).await.unwrap().uncompressed();
-    let volume = Volume(vec![0x5151_5151_5151_5151; 40]);
+    let repository = Repository::create(env(), objects.clone(), key("a")).await.unwrap();
+    // This content does not compress.
+    let (volume, content) = (Volume(vec![3]), block(3));
     let kept = back_up(&repository, &volume, 0, None).await.unwrap();
     for name in names(&objects).await {
         let bytes = objects.get(name.clone(), None, u64::MAX).await.unwrap().unwrap();
         let holds = |text: &[u8]| bytes.windows(text.len()).any(|window| window == text);
         // The names of volume and snapshot as they are encoded: three bytes alone are in encrypted ones now and then.
-        assert!(!holds(&[0x51; 8]) && !holds(b"\x03vm1\x02s0"), "{name}");
+        assert!(!holds(&content[..16]) && !holds(b"\x03vm1\x02s0"), "{name}");
     }
     let repository = open(&objects, key("a")).await.unwrap();
     assert_restores(&repository, &kept, "encrypted").await;

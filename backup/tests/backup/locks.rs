@@ -216,7 +216,7 @@ async fn every_backup_outlasts_its_period_with_old_packs_and_prunes_and_most_nee
         renewals += u32::from(bucket.0.lock_requests.load(SeqCst) > 40);
         let until = lock_of(&repository, &new).await.unwrap().until;
         assert!(((day + 30) * DAY..=(day + 40) * DAY).contains(&until), "day {day}");
-        repository.prune(&[base.backup.id], Duration::MAX).await.unwrap();
+        repository.prune(&[base.backup.id], &[], Duration::MAX).await.unwrap();
         kept.push(new);
     }
     assert_eq!(renewals, 4, "every eleventh day");
@@ -243,7 +243,7 @@ async fn every_backup_outlasts_its_period_with_old_packs_and_prunes_and_most_nee
         assert_reads(&earlier, &kept[day as usize], &mut Random::new(day), "as of then").await;
         assert_eq!(earlier.guests().await.unwrap().backups.len(), usize::from(day == 50));
         assert_eq!(earlier.guest_files(&guest).await.unwrap().ok(), (day == 50).then(|| files.clone()));
-        assert!(matches!(earlier.prune(&[], Duration::MAX).await, Err(Error::Store(_))));
+        assert!(matches!(earlier.prune(&[], &[], Duration::MAX).await, Err(Error::Store(_))));
     }
 }
 

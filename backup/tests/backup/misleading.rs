@@ -61,7 +61,7 @@ impl History {
         let ids: Vec<BackupId> = self.kept.iter().map(|kept| kept.backup.id).collect();
         match command {
             Command::Prune(give_up_after) => {
-                repository.prune_keeping(&[self.outdated], &ids, give_up_after).await?;
+                repository.prune(&[self.outdated], &ids, give_up_after).await?;
             }
             Command::BackUp => return Ok(Some(back_up(&repository, &self.next, 10, Some(&self.kept[0])).await?)),
             Command::Resume => return Ok(Some(back_up(&repository, &self.next, 9, None).await?)),
@@ -174,7 +174,7 @@ async fn a_prune_keeps_the_data_of_a_backup_whose_root_vanishes_for_a_while() {
             assert!(history.run(command, store.clone()).await.is_err(), "{command:?}");
         }
         let unaware = repository(store.clone(), 2).await;
-        unaware.prune(&[history.outdated], Duration::ZERO).await.unwrap_err();
+        unaware.prune(&[history.outdated], &[], Duration::ZERO).await.unwrap_err();
         assert_eq!(unaware.verify(Depth::Quick, None, quiet()).await.unwrap().damaged[0].id, kept.backup.id);
         assert!(store.create(root, bytes).await.unwrap());
         history.assert_intact(&store, PRUNES[0], None, "its root is back").await;
@@ -188,20 +188,20 @@ async fn what_an_older_release_has_left_is_freed_with_the_last_backup_that_needs
     let base = back_up(&sound, &Volume(vec![1, 2, 4, 5]), 0, None).await.unwrap();
     let later = back_up(&sound, &Volume(vec![1, 2, 4, 7]), 1, Some(&base)).await.unwrap();
     let lost = back_up(&sound, &Volume(vec![8]), 2, None).await.unwrap().backup.id;
-    sound.prune(&[base.backup.id], Duration::MAX).await.unwrap();
+    sound.prune(&[base.backup.id], &[], Duration::MAX).await.unwrap();
     let marks = all_names(&store).await.into_iter().filter(|name| is_mark(name));
     store.delete(marks.chain([format!("backups/{lost}")]).collect()).await.unwrap();
 
     let before = names(&store).await;
     assert_eq!(sound.missing().await.unwrap(), [lost].into());
-    sound.prune(&[later.backup.id], Duration::MAX).await.unwrap_err();
+    sound.prune(&[later.backup.id], &[], Duration::MAX).await.unwrap_err();
     assert_eq!(all_names(&store).await, before);
-    sound.prune(&[lost], Duration::MAX).await.unwrap();
+    sound.prune(&[lost], &[], Duration::MAX).await.unwrap();
     assert_restores(&sound, &later, "its base was deleted").await;
     assert!(all_names(&store).await.contains(&format!("packs/{}/ffffffff-0", later.backup.id)));
-    sound.prune(&[later.backup.id], Duration::MAX).await.unwrap();
+    sound.prune(&[later.backup.id], &[], Duration::MAX).await.unwrap();
     assert_eq!(names(&store).await, [""; 0]);
-    sound.prune(&[], Duration::MAX).await.unwrap();
+    sound.prune(&[], &[], Duration::MAX).await.unwrap();
     assert_eq!(all_names(&store).await, [""; 0]);
 }
 

@@ -42,7 +42,7 @@ async fn keeps_pruning(repository: &Repository, victims: &[Kept], give_up_after:
     let mut random = Random::new(seed);
     for _ in 0..4 {
         let victims: Vec<_> = victims.iter().filter(|_| random.one_in(2)).map(|kept| kept.backup.id).collect();
-        match repository.prune(&victims, give_up_after).await {
+        match repository.prune(&victims, &[], give_up_after).await {
             Ok(_) | Err(Error::PruneRuns) => {}
             Err(error) => panic!("{error}"),
         }
@@ -75,7 +75,7 @@ async fn race(seed: u64, give_up_after: Duration) {
     }
     let all: Vec<_> = sound.list().await.unwrap().backups.iter().map(|backup| backup.id).collect();
     assert!(kept.iter().all(|kept| all.contains(&kept.backup.id)));
-    sound.prune(&all, Duration::ZERO).await.unwrap();
+    sound.prune(&all, &[], Duration::ZERO).await.unwrap();
     // Only what says that somebody must not come back.
     let left = names(&objects).await;
     assert!(left.iter().all(|name| name.starts_with("backups/")), "seed {seed}: {left:?}");
@@ -136,7 +136,7 @@ async fn tombstone(objects: &Arc<dyn Objects>, id: BackupId) -> Vec<u8> {
     let store = objects.clone();
     let read = async move { drop(found.send(store.get(format!("backups/{id}"), None, u64::MAX).await)) };
     let watched = Before::nth(1, &objects, "list deleted/", Box::pin(read));
-    Repository::open(env(), watched, None).await.unwrap().prune(&[id], Duration::MAX).await.unwrap();
+    Repository::open(env(), watched, None).await.unwrap().prune(&[id], &[], Duration::MAX).await.unwrap();
     root.await.unwrap().unwrap().unwrap()
 }
 
@@ -160,11 +160,11 @@ async fn only_one_prune_decides_at_a_time() {
         let reading = paused.clone();
         tokio::spawn(async move { made.send(backup.back_up(reading, new_backup(1, Some(id)), quiet()).await) });
         drop(paused.reached.acquire().await.unwrap());
-        let refused = second.prune(&[id], Duration::MAX).await;
+        let refused = second.prune(&[id], &[], Duration::MAX).await;
         assert!(matches!(refused, Err(Error::PruneRuns)), "{refused:?}");
     };
     let first = Repository::open(env(), before_roots_are_read(&objects, Box::pin(meanwhile)), None).await.unwrap();
-    first.prune(&[], Duration::MAX).await.unwrap();
+    first.prune(&[], &[], Duration::MAX).await.unwrap();
     source.go.add_permits(1000);
     let backup = making.await.unwrap().unwrap();
     assert_restores(&sound, &Kept { backup, volume }, "made beside two prunes").await;
@@ -191,7 +191,7 @@ async fn packs_that_are_about_to_go_are_sent_again() {
         };
         let slow =
             Repository::open(env(), Before::new(&pruning, "delete packs/", Box::pin(pause)), None).await.unwrap();
-        tokio::spawn(async move { done.send(slow.prune(&[], Duration::ZERO).await) });
+        tokio::spawn(async move { done.send(slow.prune(&[], &[], Duration::ZERO).await) });
         drop(decided.acquire().await.unwrap());
     };
     let next = Before::new(&objects, "put drafts/", Box::pin(meanwhile));
@@ -213,7 +213,7 @@ async fn a_prune_that_was_taken_for_dead_deletes_no_data() {
         other.delete(marks.into_iter().map(|mark| mark.name).collect()).await.unwrap();
     };
     let slow = Repository::open(env(), Before::new(&objects, "list packs/", Box::pin(take_over)), None).await.unwrap();
-    assert!(matches!(slow.prune(&[first.backup.id], Duration::MAX).await, Err(Error::PruneRuns)));
+    assert!(matches!(slow.prune(&[first.backup.id], &[], Duration::MAX).await, Err(Error::PruneRuns)));
     assert!(names(&objects).await.iter().any(|name| name.starts_with("packs/")));
 }
 
@@ -237,7 +237,7 @@ async fn a_backup_keeps_the_data_of_a_base_that_a_replaced_prune_removes() {
         store.put(format!("backups/{id}"), tombstone(&store, id).await).await.unwrap();
     };
     let pruning = before_roots_are_read(&objects, Box::pin(meanwhile));
-    Repository::open(env(), pruning, None).await.unwrap().prune(&[], Duration::MAX).await.unwrap();
+    Repository::open(env(), pruning, None).await.unwrap().prune(&[], &[], Duration::MAX).await.unwrap();
     source.go.add_permits(1000);
     let backup = making.await.unwrap().unwrap();
     assert_restores(&sound, &Kept { backup, volume }, "made beside a replaced prune").await;
@@ -259,7 +259,7 @@ async fn a_replaced_prune_deletes_no_data_however_long_it_continues() {
             beaten.send(other.list("prunes/".into()).await.unwrap().len()).unwrap();
         };
         let slow = Repository::open(env(), Before::new(&objects, "list packs/", Box::pin(take_over)), None).await;
-        assert!(matches!(slow.unwrap().prune(&[first.backup.id], Duration::MAX).await, Err(Error::PruneRuns)));
+        assert!(matches!(slow.unwrap().prune(&[first.backup.id], &[], Duration::MAX).await, Err(Error::PruneRuns)));
         assert_eq!(beat.await, Ok(1));
         assert!(names(&objects).await.iter().any(|name| name.starts_with("packs/")));
     }
@@ -274,14 +274,14 @@ async fn packs_that_return_after_a_repeated_prune_are_not_a_lost_backup() {
     let interrupt = async move { drop(copied.send(copy(&store).await)) };
     let request = format!("delete packs/{}", first.backup.id).leak();
     let pruning = Repository::open(env(), Before::new(&objects, request, Box::pin(interrupt)), None).await;
-    pruning.unwrap().prune(&[first.backup.id], Duration::MAX).await.unwrap();
+    pruning.unwrap().prune(&[first.backup.id], &[], Duration::MAX).await.unwrap();
 
     let objects = interrupted.await.unwrap();
     let pack = names(&objects).await.into_iter().find(|name| name.starts_with("packs/")).unwrap();
     let bytes = objects.get(pack.clone(), None, u64::MAX).await.unwrap().unwrap();
     let repository = Repository::open(env(), objects.clone(), None).await.unwrap();
-    repository.prune(&[], Duration::MAX).await.unwrap();
+    repository.prune(&[], &[], Duration::MAX).await.unwrap();
     objects.put(pack, bytes).await.unwrap();
     assert_eq!(repository.missing().await.unwrap(), [].into());
-    assert_eq!(repository.prune(&[], Duration::MAX).await.unwrap().objects, 1);
+    assert_eq!(repository.prune(&[], &[], Duration::MAX).await.unwrap().objects, 1);
 }

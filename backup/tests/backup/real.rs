@@ -23,14 +23,14 @@ async fn use_place(place: &Place) {
     for kept in &kept {
         assert_restores(&repository, kept, "at a real place").await;
     }
-    repository.prune(&[kept.remove(0).backup.id], Duration::MAX).await.unwrap();
+    repository.prune(&[kept.remove(0).backup.id], &[], Duration::MAX).await.unwrap();
     let report = repository.verify(Depth::Full, None, quiet()).await.unwrap();
     assert_eq!((report.backups, report.objects.len()), (2, 0));
     assert_restores(&repository, &kept[1], "after a prune").await;
-    let gone = repository.prune(&[kept[0].backup.id, kept[1].backup.id], Duration::MAX).await.unwrap();
+    let gone = repository.prune(&[kept[0].backup.id, kept[1].backup.id], &[], Duration::MAX).await.unwrap();
     assert!(gone.bytes > 32 << 20, "{gone:?}");
     assert_eq!(repository.list().await.unwrap().backups, []);
-    assert!(matches!(repository.find(kept[1].backup.id).await, Err(Error::Unknown(_))));
+    assert!(matches!(repository.reader(kept[1].backup.id).await, Err(Error::Unknown(_))));
 }
 
 #[tokio::test]
@@ -70,13 +70,13 @@ async fn a_prune_that_was_killed_is_not_waited_for_long() {
     let repository = Repository::create(env(), objects, None).await.unwrap();
     let mark = std::fs::File::create(path.join("prunes").join("5".repeat(32))).unwrap();
     let made = std::time::SystemTime::now();
-    assert!(matches!(repository.prune(&[], Duration::MAX).await, Err(Error::PruneRuns)));
+    assert!(matches!(repository.prune(&[], &[], Duration::MAX).await, Err(Error::PruneRuns)));
     mark.set_modified(made - Duration::from_secs(11 * 60)).unwrap();
-    repository.prune(&[], Duration::MAX).await.unwrap();
+    repository.prune(&[], &[], Duration::MAX).await.unwrap();
     std::fs::create_dir_all(path.join("prunes")).unwrap();
     let mark = std::fs::File::create(path.join("prunes").join("6".repeat(32))).unwrap();
     mark.set_modified(made + Duration::from_secs(365 * 86_400)).unwrap();
-    repository.prune(&[], Duration::MAX).await.expect("the clock of the killed prune was ahead");
+    repository.prune(&[], &[], Duration::MAX).await.expect("the clock of the killed prune was ahead");
     std::fs::remove_dir_all(&path).unwrap();
 }
 
@@ -101,7 +101,7 @@ async fn a_prune_deletes_only_the_files_of_the_repository() {
         std::fs::create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::File::create(file).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     }
-    assert_eq!(repository.prune(&[], Duration::ZERO).await.unwrap().given_up, 0);
+    assert_eq!(repository.prune(&[], &[], Duration::ZERO).await.unwrap().given_up, 0);
     repository.remove_unfinished().await.unwrap();
     assert!(foreign.iter().all(|name| path.join(name).exists()) && !path.join(own).exists());
     assert!(repository.list().await.unwrap().damaged.is_empty());
@@ -121,7 +121,7 @@ async fn an_interrupted_backup_can_be_continued_for_a_week() {
             let written = std::time::SystemTime::now() - Duration::from_hours(hours);
             std::fs::File::open(path.join(name)).unwrap().set_modified(written).unwrap();
         }
-        assert_eq!(repository.prune(&[], GIVEN_UP_AFTER).await.unwrap().given_up, given_up, "after {hours} hours");
+        assert_eq!(repository.prune(&[], &[], GIVEN_UP_AFTER).await.unwrap().given_up, given_up, "after {hours} hours");
     }
     std::fs::remove_dir_all(&path).unwrap();
 }

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use xsan_backup::{Backup, BackupId, Change, Error, NewBackup, Objects, OnProgress, Repository, Source, Target};
+use xsan_backup::{Backup, BackupId, Change, Error, Objects, OnProgress, Repository, Source, Target};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, OsRuntime};
 use xsan_types::{BLOCK_BYTES, BlockRange, ClusterId, Lba, Random, VolumeId};
@@ -138,14 +138,15 @@ pub fn quiet() -> OnProgress {
     Arc::new(|_| {})
 }
 
-pub fn new_backup(snapshot: u64, base: Option<BackupId>) -> NewBackup {
-    NewBackup {
+pub fn new_backup(snapshot: u64, base: Option<BackupId>) -> Backup {
+    Backup {
         cluster: ClusterId(7),
         volume: VolumeId(1),
         name: "vm1".into(),
         snapshot: format!("s{snapshot}"),
-        made_at: None,
+        made_at: env().wall_millis(),
         base,
+        ..Backup::default()
     }
 }
 
@@ -172,7 +173,7 @@ pub async fn assert_restores(repository: &Repository, kept: &Kept, context: &str
     let target = Empty::new(kept.backup.bytes);
     let restored = repository.restore(kept.backup.id, target.clone(), false, quiet()).await;
     let restored = restored.unwrap_or_else(|error| panic!("{context}: {}: {error}", kept.backup.snapshot));
-    assert_eq!(restored.lost, []);
+    assert_eq!(restored, []);
     let differences = target.differences(&kept.volume);
     assert!(differences.is_empty(), "{context}: {}: {differences:?}", kept.backup.snapshot);
 }

@@ -55,7 +55,7 @@ async fn show(admin: Admin, Path(name): Path<String>) -> Answer<BackupScheduleIn
 
 async fn set(admin: Admin, Path(name): Path<String>, Json(body): Json<SetBackupSchedule>) -> Answer<BackupScheduleSet> {
     let condition = commit::Conditions::current().not_superseded(&admin.cluster.view())?;
-    detached(admin.clone(), async move { Ok(Json(scheduler(&admin)?.set_if(&name, body, condition).await?)) }).await
+    detached(admin.clone(), async move { Ok(Json(scheduler(&admin)?.set(&name, body, condition).await?)) }).await
 }
 
 async fn run(admin: Admin, Path(name): Path<String>) -> Answer<BackupRequested> {

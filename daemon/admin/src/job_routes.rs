@@ -40,7 +40,7 @@ fn find(view: &MetaState, caller: &Caller, id: &str) -> Result<Job, ClusterError
 }
 
 /// The background work of the cluster that a job follows.
-fn parts(view: &MetaState, status: &ClusterStatus, work: &Work) -> Vec<JobStatus> {
+fn parts(view: &MetaState, status: &ClusterStatus, job: &Job) -> Vec<JobStatus> {
     let moves = |is_own: &dyn Fn(&MoveStatus) -> bool| {
         let part = |it: &MoveStatus| JobStatus {
             done_bytes: Some(it.done_bytes),
@@ -55,13 +55,10 @@ fn parts(view: &MetaState, status: &ClusterStatus, work: &Work) -> Vec<JobStatus
         let jobs = status.jobs.iter().filter(|it| it.job == kind && passes(subject.as_ref(), Some(&it.subject)));
         jobs.cloned().collect()
     };
-    match work {
+    match &job.work {
         Work::Backup { .. } | Work::Restore { .. } | Work::Fetch { .. } => Vec::new(),
         Work::Scrub { .. } => listed("scrub", None),
-        Work::Scheduled { schedule, .. } => {
-            let name = view.backup_schedules.iter().find(|(_, it)| it.id == *schedule).map(|(name, _)| name);
-            listed("backup", name.map(|name| format!("schedule {name}")))
-        }
+        Work::Scheduled => listed("backup", Some(format!("schedule {}", job.subject))),
         Work::Flatten { volume } => listed("flatten", view.volume(*volume).map(|it| format!("volume {}", it.name))),
         Work::Drain { node } => moves(&|it| it.node == node_name(view, *node)),
         Work::RemoveDevice { device } => moves(&|it| it.device == device.to_string()),
@@ -85,7 +82,7 @@ fn obstacle(status: &ClusterStatus, job: &Job) -> Option<String> {
     let stops = |problem: &&Problem| match job.work {
         Work::Drain { .. } | Work::RemoveDevice { .. } => is_pause(problem, "moves"),
         Work::Scrub { .. } => is_pause(problem, "scrub"),
-        Work::Scheduled { .. } => false,
+        Work::Scheduled => false,
         _ => status.volume(&job.subject).is_ok_and(|volume| problem.stops(volume)),
     };
     status.problems.iter().find(stops).map(|problem| format!("{}; see `xsan health`", problem.message))
@@ -94,7 +91,7 @@ fn obstacle(status: &ClusterStatus, job: &Job) -> Option<String> {
 async fn describe(admin: &Admin, view: &MetaState, caller: &Caller, id: &str, job: &Job) -> JobInfo {
     let mut info = job.info(view, id);
     if job.verdict.is_none() && !job.work.has_progress() {
-        let parts = parts(view, &telemetry::snapshot(admin).await.overview.status, &job.work);
+        let parts = parts(view, &telemetry::snapshot(admin).await.overview.status, job);
         info.done_bytes = parts.iter().filter_map(|it| it.done_bytes).reduce(u64::saturating_add);
         info.total_bytes =
             parts.iter().filter_map(|it| it.total_bytes).reduce(u64::saturating_add).filter(|it| *it > 0);
@@ -178,7 +175,7 @@ async fn dismiss(admin: Admin, caller: Caller, Path(id): Path<String>) -> Answer
         let job = find(view, &caller, &id)?;
         match job.work {
             _ if !job.has_failed() => return invalid(format!("job {id} has not failed")),
-            Work::Scheduled { .. } => return invalid("health reports a schedule until one of its backups succeeds"),
+            Work::Scheduled => return invalid("health reports a schedule until one of its backups succeeds"),
             _ => jobs::dismiss(view, records, &id),
         }
         let info = job.info(view, &id);

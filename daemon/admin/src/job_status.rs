@@ -10,8 +10,6 @@ use xsan_control::survival::data_loss;
 pub(crate) fn add_to(status: &mut ClusterStatus, facts: &Facts) {
     let view = &facts.view;
     for (id, job) in jobs::running(view) {
-        let JobInfo { kind, subject, done_bytes, total_bytes, eta_seconds, waits_for: reason, .. } = job.info(view, id);
-        let kind = kind.in_text().to_owned();
         for problem in status.problems.iter_mut().filter(|problem| resolves(view, id, &job.work, problem)) {
             problem.job = Some(id.to_owned());
             if let Some(advice) = advice(facts, id, &job) {
@@ -19,11 +17,13 @@ pub(crate) fn add_to(status: &mut ClusterStatus, facts: &Facts) {
             }
         }
         if job.work.repository().is_some() {
+            let JobInfo { kind, subject, done_bytes, total_bytes, eta_seconds, waits_for: reason, .. } =
+                job.info(view, id);
             let state = if reason.is_some() || job.attempts == 0 { "waits" } else { "runs" }.to_owned();
-            let node = job.node.and_then(|node| view.node(node)).map(|node| format!(" on {}", node.name));
-            let subject = format!("volume {subject} (job {id}{})", node.unwrap_or_default());
+            let node = job.node.and_then(|node| view.node(node)).map_or_default(|node| format!(" on {}", node.name));
+            let (job, subject) = (kind.in_text().to_owned(), format!("volume {subject} (job {id}{node})"));
             status.jobs.push(JobStatus {
-                job: kind,
+                job,
                 subject,
                 state,
                 done_bytes,
@@ -42,9 +42,9 @@ fn describe_failure(view: &MetaState, id: &str, job: &Job) -> String {
     format!("job {id} ({}{subject}) failed: {}", kind.in_text(), error.map(|error| error.message).unwrap_or_default())
 }
 
-/// The event for a job that has failed. A schedule has events of its own.
+/// The event for a requested job that has failed.
 pub(crate) fn failure_event(view: &MetaState, id: &str) -> Option<(&'static str, String, String)> {
-    let job = jobs::find(view, id).filter(|job| job.has_failed() && !matches!(job.work, Work::Scheduled { .. }))?;
+    let job = jobs::find(view, id).filter(Job::has_failed)?;
     Some(("job_failed", id.to_owned(), describe_failure(view, id, &job)))
 }
 

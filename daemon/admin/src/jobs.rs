@@ -24,7 +24,7 @@ const TRANSFERS_MAX: usize = 100;
 const KEPT_MILLIS: u64 = 7 * 24 * 3_600_000;
 
 /// What a job does. New variants go to the end.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Work {
     /// `root` identifies an existing snapshot. Without it, the job takes the snapshot.
     Backup {
@@ -61,18 +61,16 @@ pub(crate) enum Work {
     Fetch {
         hold: u128,
     },
-    /// An attempt of a backup schedule. Its record is the schedule itself, which hosts of all releases can read.
+    /// An attempt of a backup schedule. Its record is the schedule itself.
+    #[default]
     #[serde(skip)]
-    Scheduled {
-        schedule: u32,
-        attempt: u64,
-    },
+    Scheduled,
 }
 
 impl Work {
     fn kind(&self) -> JobKind {
         match self {
-            Self::Backup { .. } | Self::Scheduled { .. } => JobKind::Backup,
+            Self::Backup { .. } | Self::Scheduled => JobKind::Backup,
             Self::Restore { .. } | Self::Fetch { .. } => JobKind::Restore,
             Self::Flatten { .. } => JobKind::Flatten,
             Self::Move { .. } => JobKind::Move,
@@ -107,7 +105,7 @@ impl Work {
             Self::Drain { node } => view.devices_of(node).map(|device| device.id).collect(),
             Self::RemoveDevice { device } => vec![device],
             Self::Backup { .. } | Self::Restore { .. } | Self::Fetch { .. } => Vec::new(),
-            Self::Scrub { .. } | Self::Scheduled { .. } => Vec::new(),
+            Self::Scrub { .. } | Self::Scheduled => Vec::new(),
         };
         let usable = devices.into_iter().filter(|device| !view.is_given_up(*device));
         usable.map(|device| Command::SetDeviceState { device, state: DeviceState::In }).collect::<Batch>().into()
@@ -117,7 +115,7 @@ impl Work {
     pub fn irreversible(&self, view: &MetaState) -> Option<&'static str> {
         match self {
             Self::Scrub { .. } => Some("a scrub cannot be canceled; `xsan job pause scrub` pauses it"),
-            Self::Scheduled { .. } => Some("a scheduled backup ends early only if its schedule is changed or removed"),
+            Self::Scheduled => Some("a scheduled backup ends early only if its schedule is changed or removed"),
             Self::Fetch { .. } => Some(
                 "the volume needs this job: it ends when the volume is purged or its source is given up; `xsan job pause fetch` pauses it",
             ),
@@ -150,7 +148,7 @@ pub(crate) struct Progress {
     pub eta_seconds: Option<u64>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub work: Work,
     pub subject: String,
@@ -257,23 +255,17 @@ pub(crate) fn ended(view: &MetaState) -> impl Iterator<Item = (&str, Job)> {
 pub(crate) fn scheduled(view: &MetaState) -> impl Iterator<Item = (String, Job)> {
     view.backup_schedules.iter().flat_map(|(name, schedule)| {
         let job = |attempt: BackupAttempt, end: Option<(u32, Verdict)>| {
-            let BackupAttempt { number, node, started_millis } = attempt;
+            let BackupAttempt { number, started_millis, .. } = attempt;
             let id = format!("{started_millis:011x}{:05x}{:04x}", schedule.id & 0xf_ffff, number & 0xffff);
+            let (seconds, verdict) = end.unzip();
             let job = Job {
-                work: Work::Scheduled { schedule: schedule.id, attempt: number },
+                work: Work::Scheduled,
                 subject: name.to_string(),
-                tenant: None,
-                tenant_id: 0,
                 created_by: format!("schedule {name}"),
                 created_millis: started_millis,
-                node: Some(node),
-                attempts: 1,
-                progress: None,
-                waits_for: None,
-                ended_millis: end
-                    .as_ref()
-                    .map(|(seconds, _)| started_millis.saturating_add(u64::from(*seconds) * 1000)),
-                verdict: end.map(|(_, verdict)| verdict),
+                ended_millis: seconds.map(|seconds| started_millis.saturating_add(u64::from(seconds) * 1000)),
+                verdict,
+                ..Job::default()
             };
             (id, job)
         };
@@ -287,12 +279,6 @@ pub(crate) fn scheduled(view: &MetaState) -> impl Iterator<Item = (String, Job)>
         let success = success.map(|it| job(it.attempt, Some((it.seconds, Verdict::Succeeded(None)))));
         [schedule.running.map(|attempt| job(attempt, None)), failure, success].into_iter().flatten()
     })
-}
-
-/// All jobs that have not ended, whoever has created them.
-pub(crate) fn active(view: &MetaState) -> impl Iterator<Item = (String, Job)> {
-    let scheduled = scheduled(view).filter(|(_, job)| job.ended_millis.is_none());
-    running(view).map(|(id, job)| (id.to_owned(), job)).chain(scheduled)
 }
 
 pub(crate) fn find(view: &MetaState, id: &str) -> Option<Job> {
@@ -392,21 +378,7 @@ pub(crate) fn add(
     let (subject, tenant, created_by) = (subject.to_owned(), caller.tenant.clone(), caller.to_string());
     let tenant_id = crate::tenants::of(view, caller)?.map_or(0, |tenant| tenant.id);
     let node = cluster.own_node().filter(|node| !view.is_witness(*node));
-    let (attempts, progress, waits_for, verdict, ended_millis) = Default::default();
-    let job = Job {
-        work,
-        subject,
-        tenant,
-        tenant_id,
-        created_by,
-        created_millis,
-        node,
-        attempts,
-        progress,
-        waits_for,
-        verdict,
-        ended_millis,
-    };
+    let job = Job { work, subject, tenant, tenant_id, created_by, created_millis, node, ..Job::default() };
     job.put(view, records, &id);
     Ok(job.info(view, &id))
 }

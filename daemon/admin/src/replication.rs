@@ -45,7 +45,7 @@ pub(super) fn routes() -> Routes {
         .serve(op::replicated_guest(), guest)
 }
 
-fn site(admin: &Admin) -> Result<&Site, ClusterError> {
+pub(crate) fn site(admin: &Admin) -> Result<&Site, ClusterError> {
     let site = admin.cluster.site().filter(|_| admin.cluster.own_node().is_some());
     let site = site.ok_or_else(|| ClusterError::Invalid(crate::cluster::ONLY_HOSTS.into()))?;
     xsan_cluster::witness::refuse(&admin.cluster.view(), admin.cluster.own_node())?;

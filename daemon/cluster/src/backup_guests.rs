@@ -30,7 +30,7 @@ impl ScheduledGuest {
         view.record(None, &key(schedule))
     }
 
-    /// Sets or removes it. Nothing is added for a schedule that stays without a guest, so it needs no newer feature version.
+    /// Sets or removes it. Nothing is added for a schedule that stays without a guest, so that it can count as unchanged.
     pub fn set(view: &MetaState, records: &mut Transaction, schedule: u32, guest: Option<&Self>) {
         match guest {
             Some(guest) => records.put(view, None, &key(schedule), guest),

@@ -4,7 +4,7 @@
 use raft_meta::{BackupAttempt, BackupFailure, BackupSchedule, MetaState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use xsan_api::{FreezeMode, VerifyDepth};
+use xsan_api::{FreezeMode, VerificationResult, VerifyDepth};
 use xsan_types::{NodeId, VolumeId};
 
 /// The longest stored message, in bytes.
@@ -13,7 +13,7 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 240;
 
 /// The regular verification of a schedule's backups.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verification {
     /// The interval.
     pub every_seconds: u32,
@@ -30,7 +30,7 @@ pub struct Verification {
     /// The pass that has begun. Later attempts continue it.
     pub pass: Option<Pass>,
     /// The last pass that was completed.
-    pub result: Option<Verdict>,
+    pub result: Option<VerificationResult>,
     /// The last attempt that failed, until another one makes progress.
     pub failure: Option<BackupFailure>,
 }
@@ -46,21 +46,6 @@ pub struct Pass {
     pub backups: u64,
 }
 
-/// What a complete pass has found.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verdict {
-    /// The number of the attempt that completed it.
-    pub attempt: u64,
-    /// The start of the pass, in milliseconds since 1970.
-    pub started_millis: u64,
-    /// How much it has read.
-    pub depth: VerifyDepth,
-    /// The number of backups that it has checked.
-    pub backups: u64,
-    /// The number of damaged ones.
-    pub damaged: u64,
-}
-
 /// A schedule backs up all guests. It has no volumes of its own then.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllGuests {
@@ -73,7 +58,7 @@ pub struct AllGuests {
 }
 
 /// What the attempts of such a schedule know of one guest.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestRun {
     /// Its name in libvirt, or its number in Proxmox VE.
     pub name: String,
@@ -120,7 +105,7 @@ fn key(schedule: u32, name: &str) -> String {
 }
 
 fn start_of(text: &str, bytes: usize) -> &str {
-    (0..=bytes).rev().find_map(|end| text.get(..end)).unwrap_or_default()
+    &text[..text.floor_char_boundary(bytes)]
 }
 
 /// A message as it is stored: bounded, and on one line.
@@ -128,7 +113,7 @@ pub fn message(text: &str) -> String {
     start_of(text, MESSAGE_BYTES_MAX).replace(char::is_control, " ")
 }
 
-/// Adds nothing for a record that stays as it is, so a schedule without these features needs no newer feature version.
+/// Adds nothing for a record that stays as it is, so that a request which changes nothing can be recognized.
 fn set<R: Record + PartialEq>(view: &MetaState, records: &mut Transaction, key: &str, value: Option<&R>) {
     match value {
         _ if view.record::<R>(None, key).is_ok_and(|known| known.as_ref() == value) => {}
@@ -189,17 +174,7 @@ impl AllGuests {
 impl GuestRun {
     /// A guest that has no backup yet.
     pub fn new(name: &str, node: NodeId) -> Self {
-        Self {
-            name: name.to_owned(),
-            node,
-            volumes: BTreeSet::new(),
-            success: None,
-            failures: 0,
-            error: None,
-            is_deferred: false,
-            omissions: Vec::new(),
-            has_tpm: false,
-        }
+        Self { name: name.to_owned(), node, ..Self::default() }
     }
 
     fn key(schedule: u32, name: &str) -> String {
@@ -252,7 +227,13 @@ mod tests {
             is_requested: false,
             running: Some(attempt),
             pass: Some(Pass { started_millis: 8, next_volume: VolumeId(4), backups: 5 }),
-            result: Some(Verdict { attempt: 6, started_millis: 4, depth: VerifyDepth::Quick, backups: 3, damaged: 2 }),
+            result: Some(VerificationResult {
+                attempt: 6,
+                started_millis: 4,
+                depth: VerifyDepth::Quick,
+                backups: 3,
+                damaged: 2,
+            }),
             failure: Some(BackupFailure { attempt, seconds: 5, count: 1, message: "e".into() }),
         };
         let bytes = [60, 1, 3, 7, 0, 1, 7, 2, 9, 1, 8, 4, 5, 1, 6, 4, 0, 3, 2, 1, 7, 2, 9, 5, 1, 1, b'e'];

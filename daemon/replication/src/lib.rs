@@ -6,7 +6,7 @@
 //! | `roles`, `retention`, [`space`], [`status`] | the rules. Pure |
 //! | `invitation`, `protocol`, `chunks` | what sites send each other (docs/protocol/replication.md) |
 //! | [`peers`], [`groups`] | the administrative operations |
-//! | `site`, `watch`, `replicator` | this cluster's end of a connection, the polling of peers, and a host's tasks |
+//! | `site`, `replicator`, `watch`, `tasks` | this cluster's end of a connection, the polling of peers, and a host's tasks |
 //! | `source`, `replica` | the two ends of a round |
 //! | `decoders` | what the fuzzer calls |
 #![forbid(unsafe_code)]
@@ -28,12 +28,14 @@ mod source;
 pub mod space;
 pub mod status;
 mod store;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod watch;
 
 pub use replicator::Replicator;
 pub use site::Site;
+pub use tasks::{Task, Tasks};
 
 use xsan_api::ApiError;
 use xsan_cluster::ClusterError;

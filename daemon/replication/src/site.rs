@@ -56,6 +56,12 @@ impl Site {
         self.serving.member()
     }
 
+    /// Transfers would delay the heartbeats of the control thread. The last worker is the least likely to serve guests.
+    pub(crate) fn worker(&self) -> xsan_env::Env {
+        let env = &self.member().env;
+        env.on_worker(env.workers().saturating_sub(1))
+    }
+
     /// Connects to any host of a peer.
     pub(crate) async fn connect(&self, name: &str) -> Result<Link> {
         let peer = Peer::get(&self.member().view(), name)?.unwrap_or_default();

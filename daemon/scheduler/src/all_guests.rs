@@ -1,13 +1,12 @@
 //! The attempt of a schedule that has all guests (docs/design/guest-backups.md#all-guests). It stores one guest after the other,
 //! and records each result, so a later attempt continues where it has ended.
 
-use crate::attempt::{Attempt, Outcome, StoredGuest, describe};
-use crate::guests::{self, Found, Listed, host_name};
-use crate::pins::of_cluster;
-use crate::runner::Repository;
+use crate::attempt::{self, Attempt, Outcome, StoredGuest, describe};
+use crate::guests::{Detail, Found, Host, Listed};
 use raft_meta::{BackupAttempt, MetaError, MetaState, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::ApiError;
+use xsan_cluster::ClusterError;
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::{AllGuests, GuestRun, message};
 use xsan_cluster::maps::node_name;
@@ -20,10 +19,9 @@ const OMISSIONS_MAX: usize = 32;
 const SURVEYS: usize = 2;
 
 struct Round<'a> {
-    attempt: &'a Attempt,
+    attempt: &'a Attempt<'a>,
     running: BackupAttempt,
     all: AllGuests,
-    repository: &'a dyn Repository,
     /// The guests that this attempt has seen.
     seen: BTreeSet<String>,
     /// The volumes whose snapshot of this attempt belongs to one of them.
@@ -33,31 +31,26 @@ struct Round<'a> {
     has_backup: bool,
 }
 
-pub(crate) async fn run(attempt: &Attempt, all: AllGuests) -> Outcome {
-    let repository = match attempt.open().await {
-        Ok(repository) => repository,
-        Err(error) => return Outcome::failed(describe(&error)),
-    };
-    let Some(running) = attempt.schedule.running else { return Outcome::failed("the attempt has ended".into()) };
-    let (repository, seen, taken) = (&*repository, BTreeSet::new(), BTreeSet::new());
-    let mut round = Round { attempt, running, all, repository, seen, taken, sent_bytes: 0, has_backup: false };
-    attempt.conclude(repository, round.run().await).await
+pub(crate) async fn run(attempt: &Attempt<'_>, all: AllGuests) -> Result<Outcome, ApiError> {
+    let running = attempt.schedule.running.ok_or(ClusterError::from(MetaError::Outdated))?;
+    let (seen, taken) = (BTreeSet::new(), BTreeSet::new());
+    Round { attempt, running, all, seen, taken, sent_bytes: 0, has_backup: false }.run().await
 }
 
 impl Round<'_> {
     /// Returns the bytes sent, and the errors of guests and hosts.
-    async fn run(&mut self) -> Result<(u64, Option<String>), ApiError> {
-        let (member, id) = (self.attempt.member(), self.attempt.schedule.id);
+    async fn run(&mut self) -> Result<Outcome, ApiError> {
+        let (member, id) = (self.attempt.member, self.attempt.schedule.id);
         let mut listed = Vec::new();
         for _ in 0..SURVEYS {
-            listed = guests::list(member, &*self.attempt.runner).await?;
+            listed = self.attempt.scheduler.survey_guests().await?;
             self.back_up_listed(&listed).await?;
         }
         self.record_absent(&listed).await?;
-        let view = member.newest_view().await.map_err(of_cluster)?;
+        let view = member.newest_view().await?;
         let guests = GuestRun::all(&view, id);
         let of_host = |(node, response): &Listed| {
-            let (host, error) = (host_name(member, &view, *node), response.as_ref().err()?);
+            let (host, error) = (self.attempt.scheduler.host_name(*node), response.as_ref().err()?);
             Some(format!("the guests of {host} cannot be listed: {}", describe(error)))
         };
         let unlisted = Vec::from_iter(listed.iter().filter_map(of_host));
@@ -75,8 +68,8 @@ impl Round<'_> {
     }
 
     async fn back_up_listed(&mut self, listed: &[Listed]) -> Result<(), ApiError> {
-        let (member, schedule) = (self.attempt.member(), &self.attempt.schedule);
-        let known = GuestRun::all(&*member.newest_view().await.map_err(of_cluster)?, schedule.id);
+        let (member, schedule) = (self.attempt.member, &self.attempt.schedule);
+        let known = GuestRun::all(&*member.newest_view().await?, schedule.id);
         let mut known: BTreeMap<String, GuestRun> = known.into_iter().map(|run| (run.name.clone(), run)).collect();
         let (mut runs, mut hosts) = (Vec::new(), Vec::new());
         for (node, response) in listed {
@@ -104,16 +97,16 @@ impl Round<'_> {
             self.record(&run).await?;
             // If the repository is gone, the other guests would be frozen in vain.
             if result.is_err() {
-                self.attempt.open().await?;
+                attempt::open(self.attempt.scheduler, self.attempt.name, schedule).await?;
             }
         }
         Ok(())
     }
 
     /// Backs up one guest, and notes in `run` what it has found.
-    async fn back_up(&mut self, run: &mut GuestRun, hosts: Vec<Option<NodeId>>) -> Result<(), ApiError> {
-        let member = self.attempt.member();
-        let (found, namesakes) = guests::find_on(member, &*self.attempt.runner, &run.name, hosts).await?;
+    async fn back_up(&mut self, run: &mut GuestRun, hosts: Vec<Host>) -> Result<(), ApiError> {
+        let member = self.attempt.member;
+        let (found, namesakes) = self.attempt.scheduler.search(hosts, &run.name, Detail::Any, &[]).await?;
         let guest = &found.guest;
         run.node = self.node(found.node);
         guest.check_unlocked()?;
@@ -138,13 +131,13 @@ impl Round<'_> {
         self.taken.extend(&run.volumes);
         self.record(run).await?;
         let alone = Attempt { schedule: rules::alone(&self.attempt.schedule, run), ..self.attempt.clone() };
-        self.sent_bytes += alone.complete_interrupted(self.repository).await?;
+        self.sent_bytes += alone.complete_interrupted().await?;
         let group = alone.own_group(&member.view())?;
         let scheduled = ScheduledGuest { domain: run.name.clone(), freeze: self.all.freeze };
-        let stored = alone.store_guest(self.repository, &scheduled, &found, &group).await?;
+        let stored = alone.store_guest(&scheduled, &found, &group).await?;
         self.sent_bytes += stored.sent_bytes;
         let fault = match stored {
-            StoredGuest { guest: None, fault: Some(fault), .. } => return Err(fault),
+            StoredGuest { has_record: false, fault: Some(fault), .. } => return Err(fault),
             StoredGuest { fault, .. } => fault.or_else(|| self.other_guest(&found, &namesakes)),
         };
         self.has_backup = true;
@@ -155,22 +148,22 @@ impl Round<'_> {
 
     /// libvirt's names are unique only on one host, but backups know a guest by its name.
     fn other_guest(&self, found: &Found, namesakes: &[Found]) -> Option<ApiError> {
-        let (member, own) = (self.attempt.member(), &found.guest.volumes);
+        let own = &found.guest.volumes;
         let has_other_volumes = |other: &&Found| {
             let volumes = &other.guest.volumes;
             !volumes.is_empty() && volumes.iter().all(|volume| own.iter().all(|it| it.id != volume.id))
         };
-        let (other, view) = (namesakes.iter().find(has_other_volumes)?, member.view());
-        let text = format!("another guest with this name, on {}, was not", host_name(member, &view, other.node));
+        let host = self.attempt.scheduler.host_name(namesakes.iter().find(has_other_volumes)?.node);
+        let text = format!("another guest with this name, on {host}, was not");
         Some(ApiError::new(ErrorKind::Exists, text, "rename that one with `virsh domrename`, or undefine it"))
     }
 
     /// A guest that no host has listed is gone only if its own host has responded. Its backups stay.
     async fn record_absent(&self, listed: &[Listed]) -> Result<(), ApiError> {
-        let (member, schedule) = (self.attempt.member(), &self.attempt.schedule);
-        let view = member.newest_view().await.map_err(of_cluster)?;
+        let (member, schedule) = (self.attempt.member, &self.attempt.schedule);
+        let view = member.newest_view().await?;
         for mut run in GuestRun::all(&view, schedule.id).into_iter().filter(|run| !self.seen.contains(&run.name)) {
-            let is_host = |node: Option<NodeId>| node.map_or(member.is(run.node), |node| node == run.node);
+            let is_host = |node: Host| node.map_or(member.is(run.node), |node| node == run.node);
             if view.node(run.node).is_none() || listed.iter().any(|(node, it)| is_host(*node) && it.is_ok()) {
                 tracing::info!(schedule = %self.attempt.name, guest = run.name, "a guest is gone; its backups are kept");
                 self.change(|view, records| run.remove(view, records, schedule.id)).await?;
@@ -185,7 +178,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    fn node(&self, host: Option<NodeId>) -> NodeId {
+    fn node(&self, host: Host) -> NodeId {
         host.unwrap_or(self.running.node)
     }
 
@@ -195,13 +188,13 @@ impl Round<'_> {
 
     /// Changes records, unless the attempt was replaced.
     async fn change(&self, change: impl Fn(&MetaState, &mut Transaction) + Send + Sync) -> Result<(), ApiError> {
-        let changed = self.attempt.member().transact(|view, records| match self.attempt.is_current(view) {
+        let changed = self.attempt.member.transact(|view, records| match self.attempt.is_current(view) {
             true => {
                 change(view, records);
                 Ok(())
             }
             false => Err(MetaError::Outdated.into()),
         });
-        changed.await.map_err(of_cluster)
+        Ok(changed.await?)
     }
 }

@@ -1,13 +1,16 @@
 //! Checks that all hosts of a schedule reach one and the same repository.
 
-use crate::runner::{Destination, Runner};
+use crate::runner::Destination;
+use crate::scheduler::Scheduler;
 use futures::future::join_all;
+use raft_meta::{MetaState, Node};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::ApiError;
+use xsan_cluster::ClusterError;
+use xsan_cluster::maps::answers;
 use xsan_cluster::probe::{self, Probe};
-use xsan_cluster::{ClusterError, Member};
-use xsan_env::Env;
 use xsan_types::{ErrorKind, NodeId};
 
 /// How long a host may take for one step.
@@ -33,34 +36,62 @@ enum Step {
     Probe(Probe),
 }
 
-impl CheckBackup {
-    /// Performs the step on this host.
-    pub(crate) async fn perform(&self, env: &Env, runner: &dyn Runner) -> Result<String, ApiError> {
-        env.timeout(STEP_TIMEOUT, self.perform_unlimited(env, runner)).await.unwrap_or_else(|| {
-            let text = format!("{} did not respond within {} s", self.destination.place, STEP_TIMEOUT.as_secs());
+impl Scheduler {
+    /// Performs a step on this host; `None` if the scheduler has not started.
+    pub async fn serve(&self, request: CheckBackup) -> Option<Result<String, ApiError>> {
+        self.runner.get()?;
+        Some(self.member.env.timeout(STEP_TIMEOUT, self.perform(&request)).await.unwrap_or_else(|| {
+            let text = format!("{} did not respond within {} s", request.destination.place, STEP_TIMEOUT.as_secs());
             Err(ApiError::new(ErrorKind::Unavailable, text, "check the mount or the network on that node"))
-        })
+        }))
     }
 
-    async fn perform_unlimited(&self, env: &Env, runner: &dyn Runner) -> Result<String, ApiError> {
-        let (destination, place) = (&self.destination, &self.destination.place);
+    async fn perform(&self, CheckBackup { destination, step }: &CheckBackup) -> Result<String, ApiError> {
+        let (runner, place) = (self.runner()?, &destination.place);
         let failed = |error: xsan_backup::StoreError| {
             let advice = "the daemon needs read and write access; under systemd, /etc and /usr are read-only for it";
             let advice = if place.starts_with('/') { advice } else { crate::system::CREDENTIALS_ADVICE };
             ApiError::new(error.kind, format!("{place}: {error}"), advice)
         };
-        let steps = match (self.step, env.random()) {
+        let steps = match (*step, self.member.env.random()) {
             (Step::Open { may_create }, _) => return Ok(runner.open(destination, may_create).await?.id()),
             (Step::Probe(read @ Probe::Read(_)), own) => vec![read, Probe::Write(own), Probe::Delete(own)],
             (Step::Probe(step), _) => vec![step],
         };
-        let objects = runner.objects(destination).await?;
+        let location = runner.connect(destination).await?;
         for step in steps {
-            if !step.perform(&*objects, "probes/").await.map_err(failed)? {
+            if !step.perform(&*location.objects, "probes/").await.map_err(failed)? {
                 return Err(not_shared(place));
             }
         }
         Ok(String::new())
+    }
+
+    /// Returns the repository's identity, and the names of the nodes that are offline. `nodes` are those of a schedule.
+    pub(crate) async fn check(
+        &self,
+        view: &MetaState,
+        destination: Destination,
+        nodes: Option<&BTreeSet<NodeId>>,
+        may_create: bool,
+    ) -> Result<(String, Vec<String>), ClusterError> {
+        self.runner()?;
+        nodes.into_iter().flatten().try_for_each(|node| xsan_cluster::witness::refuse(view, Some(*node)))?;
+        let allowed =
+            view.data_nodes().filter(|node| nodes.is_none_or(|nodes| nodes.is_empty() || nodes.contains(&node.id)));
+        let (mut online, offline): (Vec<&Node>, Vec<&Node>) = allowed.partition(|node| answers(node.state));
+        // The operator has probably prepared this host, so errors are reported against it.
+        online.sort_by_key(|node| !self.member.is(node.id));
+        let Some((first, others)) = online.split_first() else {
+            let advice = "start one, or choose others with --node";
+            return Err(ApiError::new(ErrorKind::Unavailable, "none of the schedule's nodes is online", advice).into());
+        };
+        // One check covers all nodes of a process.
+        let is_other = |node: &&&Node| !self.member.is(first.id) || !self.member.is(node.id);
+        let others = Vec::from_iter(others.iter().filter(is_other).map(|node| node.id));
+        let unchecked = offline.iter().filter(is_other).map(|node| node.name.to_string()).collect();
+        let check = Check { scheduler: self, destination, is_of_schedule: nodes.is_some() };
+        Ok((check.run(first.id, &others, may_create).await?, unchecked))
     }
 }
 
@@ -70,18 +101,18 @@ fn not_shared(place: &str) -> ApiError {
 }
 
 /// One check of a destination.
-pub(crate) struct Check<'a> {
-    pub member: &'a Member,
-    pub runner: &'a dyn Runner,
-    pub destination: Destination,
+struct Check<'a> {
+    scheduler: &'a Scheduler,
+    destination: Destination,
     /// The caller could exclude a node that fails.
-    pub is_of_schedule: bool,
+    is_of_schedule: bool,
 }
 
 impl Check<'_> {
     /// Returns the identity of the repository. It is created only after all nodes have seen the same storage.
-    pub(crate) async fn run(&self, first: NodeId, others: &[NodeId], may_create: bool) -> Result<String, ClusterError> {
-        let reads = probe::run(self.member.env.random(), first, others, |node, step| self.on(node, Step::Probe(step)));
+    async fn run(&self, first: NodeId, others: &[NodeId], may_create: bool) -> Result<String, ClusterError> {
+        let number = self.scheduler.member.env.random();
+        let reads = probe::run(number, first, others, |node, step| self.on(node, Step::Probe(step)));
         self.require_all(others, reads.await.map_err(|error| self.refusal(&[first], error))?)?;
         let id = self.on_all(&[first], Step::Open { may_create }).await?.concat();
         let ids = self.on_all(others, Step::Open { may_create: false }).await?;
@@ -109,27 +140,27 @@ impl Check<'_> {
     }
 
     async fn on(&self, node: NodeId, step: Step) -> Result<String, ApiError> {
-        let request = CheckBackup { destination: self.destination.clone(), step };
-        if self.member.is(node) {
-            return request.perform(&self.member.env, self.runner).await;
-        }
+        let (member, request) = (&self.scheduler.member, CheckBackup { destination: self.destination.clone(), step });
         let silent = || ApiError::new(ErrorKind::Unavailable, "the daemon did not respond", "try again");
-        let (env, call) = (&self.member.env, || self.member.call(node, &request, CALL_TIMEOUT));
+        if member.is(node) {
+            return self.scheduler.serve(request).await.ok_or_else(silent)?;
+        }
+        let (env, call) = (&member.env, || member.call(node, &request, CALL_TIMEOUT));
         let (began, mut response) = (env.now(), call().await);
         // Deriving the key can make a busy host so slow that its connection is replaced. Every step can be repeated.
         if response.is_none() && env.now().since(began) < CALL_TIMEOUT {
             env.sleep(RETRY_AFTER).await;
             response = call().await;
         }
-        response.unwrap_or_else(|| Err(silent()))
+        response.ok_or_else(silent)?
     }
 
     fn refusal(&self, nodes: &[NodeId], error: ApiError) -> ClusterError {
-        let view = self.member.view();
+        let view = self.scheduler.member.view();
         let names: Vec<&str> = nodes.iter().filter_map(|node| view.node(*node)).map(|it| it.name.as_str()).collect();
         let kinds = [ErrorKind::Invalid, ErrorKind::NotFound, ErrorKind::NoSpace, ErrorKind::Corrupt];
-        let kind = kinds.into_iter().find(|kind| xsan_api::kind_name(*kind) == error.kind);
-        let (message, next_step) = match self.member.own() {
+        let kind = kinds.into_iter().find(|kind| *kind == error.error_kind());
+        let (message, next_step) = match self.scheduler.member.own() {
             None => (error.message, error.next_step.unwrap_or_default()),
             Some(_) if !self.is_of_schedule => (
                 format!("{} cannot use the repository: {}", names.join(", "), error.message),
@@ -141,7 +172,7 @@ impl Check<'_> {
                     + "list the nodes that may run the schedule with --node",
             ),
         };
-        ClusterError::Refused { kind: kind.unwrap_or(ErrorKind::Unavailable), message, next_step }
+        ApiError::new(kind.unwrap_or(ErrorKind::Unavailable), message, &next_step).into()
     }
 }
 

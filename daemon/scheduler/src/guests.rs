@@ -1,18 +1,20 @@
 //! Finds the guest of a schedule, and has its host freeze it for the snapshots (docs/design/guest-backups.md#guests).
 
-use crate::pins::{Group, of_cluster};
-use crate::runner::Runner;
+use crate::scheduler::Scheduler;
+use crate::snapshots::Group;
+use crate::system::logger;
 use futures::future::join_all;
-use raft_meta::{MetaState, Node};
+use raft_meta::Node;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use xsan_api::client::{Client, ClientError};
 use xsan_api::{ApiError, FreezeMode};
 use xsan_backup::Consistency;
-use xsan_backup_client::Guest;
-use xsan_cluster::Member;
+use xsan_backup_client::freeze::Freezer;
+use xsan_backup_client::{Freeze, Guest, list_guests, snapshot_guest};
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::maps::answers;
-use xsan_serving::Serving;
+use xsan_cluster::rpc::Request;
 use xsan_types::{ErrorKind, NodeId, VolumeId};
 
 const FIND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,15 +25,13 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(420);
 #[derive(Serialize, Deserialize)]
 pub struct FindGuest {
     domain: String,
-    #[serde(default)]
     detail: Detail,
 }
 xsan_cluster::request!(FindGuest -> Result<Guest, ApiError>);
 
-#[derive(Clone, Copy, Default, Serialize, Deserialize)]
-enum Detail {
-    /// A guest without volumes is an error. Older releases know only this.
-    #[default]
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum Detail {
+    /// A guest without volumes is an error.
     WithVolumes,
     Any,
     /// Also its UEFI variables and the state of its TPM.
@@ -43,181 +43,167 @@ enum Detail {
 pub struct ListGuests {}
 xsan_cluster::request!(ListGuests -> Result<Option<Vec<String>>, ApiError>);
 
-/// Asks the host of a guest to freeze it, create snapshots, and thaw it.
+/// Asks the host of a guest to freeze it, create snapshots, and thaw it. The response is its state meanwhile.
 #[derive(Serialize, Deserialize)]
 pub struct SnapshotGuest {
     guest: ScheduledGuest,
     snapshots: Group,
 }
-xsan_cluster::request!(SnapshotGuest -> Result<GuestState, ApiError>);
+xsan_cluster::request!(SnapshotGuest -> Result<Consistency, ApiError>);
 
-/// The state of the guest when its snapshots were created.
-#[derive(Serialize, Deserialize)]
-pub struct GuestState(#[serde(with = "ConsistencyName")] Consistency);
+/// A host; `None` is this one.
+pub(crate) type Host = Option<NodeId>;
 
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Consistency")]
-enum ConsistencyName {
-    Crash,
-    Frozen,
-    ShutOff,
-}
-
-impl FindGuest {
-    pub(crate) async fn perform(&self, runner: &dyn Runner) -> Result<Guest, ApiError> {
-        match self.detail {
-            Detail::WithVolumes => runner.find_guest(&self.domain).await,
-            Detail::Any => runner.describe_guest(&self.domain, false).await,
-            Detail::WithFiles => runner.describe_guest(&self.domain, true).await,
-        }
-    }
-
-    /// Asks a host; `None` is this one.
-    async fn send(&self, member: &Member, runner: &dyn Runner, node: Option<NodeId>) -> Result<Guest, ApiError> {
-        let response = match node {
-            Some(node) => member.call(node, self, FIND_TIMEOUT).await,
-            None => member.env.timeout(FIND_TIMEOUT, self.perform(runner)).await,
-        };
-        response.unwrap_or_else(|| Err(silent()))
-    }
-}
-
-impl SnapshotGuest {
-    pub(crate) async fn perform(&self, serving: &Serving, runner: &dyn Runner) -> Result<GuestState, ApiError> {
-        runner.while_frozen(&self.guest, Box::pin(self.snapshots.create(serving))).await.map(GuestState)
-    }
-}
-
-/// A guest and its host; `None` is this one.
-pub(crate) struct Found {
-    pub node: Option<NodeId>,
+/// A guest and its host.
+pub struct Found {
+    pub(crate) node: Host,
     pub guest: Guest,
 }
 
-fn silent() -> ApiError {
-    ApiError::new(
-        ErrorKind::Unavailable,
-        "the daemon or the hypervisor did not respond",
-        "check both on the guest's host",
-    )
-}
-
-/// The online hosts; `None` is this one.
-fn hosts(member: &Member) -> Vec<Option<NodeId>> {
-    let is_other = |node: &&Node| !member.is(node.id) && answers(node.state);
-    member.view().nodes.values().filter(is_other).map(|node| Some(node.id)).chain([None]).collect()
-}
-
-pub(crate) fn host_name<'a>(member: &Member, view: &'a MetaState, node: Option<NodeId>) -> &'a str {
-    node.or(member.own()).and_then(|node| view.node(node)).map_or("this host", |it| it.name.as_str())
-}
-
 /// What a host has responded to [`ListGuests`].
-pub(crate) type Listed = (Option<NodeId>, Result<Option<Vec<String>>, ApiError>);
+pub(crate) type Listed = (Host, Result<Option<Vec<String>>, ApiError>);
 
-/// Asks all online hosts that can have volumes for their guests. It fails if none of them has a hypervisor.
-pub(crate) async fn list(member: &Member, runner: &dyn Runner) -> Result<Vec<Listed>, ApiError> {
-    let view = member.view();
-    let hosts = hosts(member).into_iter().filter(|node| node.or(member.own()).is_none_or(|it| !view.is_witness(it)));
-    let asked = hosts.map(|node| async move {
-        let response = match node {
-            Some(node) => member.call(node, &ListGuests {}, FIND_TIMEOUT).await,
-            None => member.env.timeout(FIND_TIMEOUT, runner.list_guests()).await,
+/// The handlers of the requests. Each returns `None` if the scheduler has not started, or the host is simulated.
+impl Scheduler {
+    /// Handles [`FindGuest`].
+    pub async fn find_guest(&self, FindGuest { domain, detail }: FindGuest) -> Option<Result<Guest, ApiError>> {
+        let client = Client::new(self.member.env.clone(), self.admin_socket().ok()?.to_owned());
+        let found = match (client.status().await, detail) {
+            (Err(error), _) => Err(error),
+            (Ok(status), Detail::WithVolumes) => Guest::read(&status, &domain, &logger()).await,
+            (Ok(status), _) => Guest::describe(&status, &domain, matches!(detail, Detail::WithFiles)).await,
         };
-        (node, response.unwrap_or_else(|| Err(silent())))
-    });
-    let listed = join_all(asked).await;
-    if listed.iter().all(|(_, response)| matches!(response, Ok(None))) {
-        let advice = "start the hosts of the guests, or give the schedule volumes instead";
-        return Err(ApiError::new(ErrorKind::NotFound, "no online host has libvirt or Proxmox VE", advice));
+        Some(found.map_err(ApiError::from))
     }
-    Ok(listed)
+
+    /// Handles [`ListGuests`].
+    pub async fn list_guests(&self, _: ListGuests) -> Option<Result<Option<Vec<String>>, ApiError>> {
+        self.admin_socket().ok()?;
+        Some(list_guests().await.map_err(ApiError::from))
+    }
+
+    /// Handles [`SnapshotGuest`].
+    pub async fn snapshot_guest(&self, request: SnapshotGuest) -> Option<Result<Consistency, ApiError>> {
+        let (env, domain, node_dir) = (&self.member.env, &request.guest.domain, self.runner.get()?.node_dir()?);
+        let freeze = match request.guest.freeze {
+            FreezeMode::IfPossible => Freeze::IfPossible,
+            FreezeMode::Required => Freeze::Required,
+            FreezeMode::Never => Freeze::Never,
+        };
+        let mut freezer = Freezer::of_this_program(env.clone(), domain, Some(node_dir.to_owned()));
+        let snapshot = Box::pin(async { request.snapshots.create(&self.serving).await.map_err(ClientError::from) });
+        let created = snapshot_guest(freeze, &mut freezer, &logger(), snapshot).await;
+        Some(freezer.thaw().await.and(created).map(|((), consistency)| consistency).map_err(ApiError::from))
+    }
 }
 
-/// Asks all online hosts, because a guest can be defined on several. Unless `volumes` is empty, it must have one of them.
-pub(crate) async fn find(
-    member: &Member,
-    runner: &dyn Runner,
-    domain: &str,
-    volumes: &[VolumeId],
-) -> Result<Found, ApiError> {
-    let request = FindGuest { domain: domain.to_owned(), detail: Detail::WithVolumes };
-    Ok(ask(member, runner, &request, hosts(member), volumes).await?.0)
-}
+impl Scheduler {
+    /// Sends a request to another host, or has `handler` serve it on this one.
+    async fn ask<T, R: Request<Response = Result<T, ApiError>>, F: Future<Output = Option<R::Response>>>(
+        &self,
+        host: Host,
+        (request, timeout): (R, Duration),
+        handler: impl FnOnce(R) -> F,
+    ) -> Result<T, ApiError> {
+        let response = match host {
+            Some(node) => self.member.call(node, &request, timeout).await,
+            None => self.member.env.timeout(timeout, handler(request)).await.flatten(),
+        };
+        let advice = "check both on the guest's host";
+        response.ok_or_else(|| {
+            ApiError::new(ErrorKind::Unavailable, "the daemon or the hypervisor did not respond", advice)
+        })?
+    }
 
-/// Finds a guest on these hosts, even without volumes. Also returns the others that have this name.
-pub(crate) async fn find_on(
-    member: &Member,
-    runner: &dyn Runner,
-    domain: &str,
-    hosts: Vec<Option<NodeId>>,
-) -> Result<(Found, Vec<Found>), ApiError> {
-    ask(member, runner, &FindGuest { domain: domain.to_owned(), detail: Detail::Any }, hosts, &[]).await
-}
+    pub(crate) async fn read_guest(&self, host: Host, domain: &str, detail: Detail) -> Result<Guest, ApiError> {
+        self.ask(host, (FindGuest { domain: domain.to_owned(), detail }, FIND_TIMEOUT), |it| self.find_guest(it)).await
+    }
 
-async fn ask(
-    member: &Member,
-    runner: &dyn Runner,
-    request: &FindGuest,
-    hosts: Vec<Option<NodeId>>,
-    volumes: &[VolumeId],
-) -> Result<(Found, Vec<Found>), ApiError> {
-    let asked = hosts.into_iter().map(|node| async move { (node, request.send(member, runner, node).await) });
-    let (responses, view) = (join_all(asked).await, member.view());
-    let (mut found, mut reasons) = (Vec::new(), Vec::new());
-    for (node, response) in responses {
-        let host = host_name(member, &view, node);
-        match response {
-            Ok(guest) if volumes.is_empty() || guest.volumes.iter().any(|it| volumes.contains(&it.id)) => {
-                found.push(Found { node, guest });
-            }
-            Ok(_) => reasons.push(format!("{host}: it has none of the schedule's volumes")),
-            Err(error) => reasons.push(format!("{host}: {}", error.message)),
+    fn online_hosts(&self) -> Vec<Host> {
+        let is_other = |node: &&Node| !self.member.is(node.id) && answers(node.state);
+        self.member.view().nodes.values().filter(is_other).map(|node| Some(node.id)).chain([None]).collect()
+    }
+
+    pub(crate) fn host_name(&self, host: Host) -> String {
+        let name = host.or(self.member.own()).and_then(|node| Some(self.member.view().node(node)?.name.to_string()));
+        name.unwrap_or_else(|| "this host".to_owned())
+    }
+
+    /// Asks all online hosts that can have volumes for their guests. It fails if none of them has a hypervisor.
+    pub(crate) async fn survey_guests(&self) -> Result<Vec<Listed>, ApiError> {
+        let has_volumes = |host: &Host| host.or(self.member.own()).is_none_or(|it| !self.member.view().is_witness(it));
+        let ask = |host| async move {
+            (host, self.ask(host, (ListGuests {}, FIND_TIMEOUT), |it| self.list_guests(it)).await)
+        };
+        let listed = join_all(self.online_hosts().into_iter().filter(has_volumes).map(ask)).await;
+        if listed.iter().all(|(_, response)| matches!(response, Ok(None))) {
+            let advice = "start the hosts of the guests, or give the schedule volumes instead";
+            return Err(ApiError::new(ErrorKind::NotFound, "no online host has libvirt or Proxmox VE", advice));
         }
+        Ok(listed)
     }
-    // The target of a live migration has it paused. Of hosts that do not run it, the last one that did has the current definition.
-    found.sort_by_key(|Found { node, guest }| {
-        let owner = guest.volumes.iter().find_map(|volume| view.hosts.served.get(&volume.id)).map(|it| it.node);
-        (!guest.volumes.is_empty(), guest.is_active, !guest.is_paused, owner == node.or(member.own()))
-    });
-    let best = found.pop().ok_or_else(|| {
-        let text = format!("guest {} was not found ({})", request.domain, reasons.join("; "));
-        ApiError::new(ErrorKind::NotFound, text, "`xsan virt list` or `qm list` shows the guests of a host")
-    })?;
-    Ok((best, found))
-}
 
-impl Found {
-    /// Reads the guest after its snapshots, together with the files that belong to that instant.
-    pub(crate) async fn read_again(&self, member: &Member, runner: &dyn Runner) -> Result<Guest, ApiError> {
-        FindGuest { domain: self.guest.name.clone(), detail: Detail::WithFiles }.send(member, runner, self.node).await
+    /// Asks all online hosts, because a guest can be defined on several. Unless `volumes` is empty, it must have one of them.
+    ///
+    /// # Errors
+    /// No host that responds has it.
+    pub async fn locate_guest(&self, domain: &str, volumes: &[VolumeId]) -> Result<Found, ApiError> {
+        self.runner()?;
+        Ok(self.search(self.online_hosts(), domain, Detail::WithVolumes, volumes).await?.0)
+    }
+
+    /// Finds a guest on these hosts. Also returns the others that have this name.
+    pub(crate) async fn search(
+        &self,
+        hosts: Vec<Host>,
+        domain: &str,
+        detail: Detail,
+        volumes: &[VolumeId],
+    ) -> Result<(Found, Vec<Found>), ApiError> {
+        let asked = hosts.into_iter().map(|node| async move { (node, self.read_guest(node, domain, detail).await) });
+        let (responses, view) = (join_all(asked).await, self.member.view());
+        let (mut found, mut reasons) = (Vec::new(), Vec::new());
+        for (node, response) in responses {
+            let host = self.host_name(node);
+            match response {
+                Ok(guest) if volumes.is_empty() || guest.volumes.iter().any(|it| volumes.contains(&it.id)) => {
+                    found.push(Found { node, guest });
+                }
+                Ok(_) => reasons.push(format!("{host}: it has none of the schedule's volumes")),
+                Err(error) => reasons.push(format!("{host}: {}", error.message)),
+            }
+        }
+        // The target of a live migration has it paused. Of hosts that do not run it, the last one that did has the current definition.
+        found.sort_by_key(|Found { node, guest }| {
+            let owner = guest.volumes.iter().find_map(|volume| view.hosts.served.get(&volume.id)).map(|it| it.node);
+            (!guest.volumes.is_empty(), guest.is_active, !guest.is_paused, owner == node.or(self.member.own()))
+        });
+        let best = found.pop().ok_or_else(|| {
+            let text = format!("guest {domain} was not found ({})", reasons.join("; "));
+            ApiError::new(ErrorKind::NotFound, text, "`xsan virt list` or `qm list` shows the guests of a host")
+        })?;
+        Ok((best, found))
     }
 
     /// Creates the snapshots on the guest's host. `None`: they exist, but the guest seems to run elsewhere, so this definition
     /// may be outdated.
-    pub(crate) async fn snapshot(
+    pub(crate) async fn snapshot_on_host(
         &self,
-        serving: &Serving,
-        runner: &dyn Runner,
+        found: &Found,
         guest: &ScheduledGuest,
         snapshots: &Group,
     ) -> Result<Option<Consistency>, ApiError> {
-        let member = serving.member();
         let request = SnapshotGuest { guest: guest.clone(), snapshots: snapshots.clone() };
-        let response = match self.node {
-            Some(node) => member.call(node, &request, SNAPSHOT_TIMEOUT).await,
-            None => member.env.timeout(SNAPSHOT_TIMEOUT, request.perform(serving, runner)).await,
-        };
-        let GuestState(consistency) = response.unwrap_or_else(|| Err(silent()))?;
+        let consistency = self.ask(found.node, (request, SNAPSHOT_TIMEOUT), |it| self.snapshot_guest(it)).await?;
         // It may have migrated, or run on a host that did not respond or is not in the cluster.
         let was_inactive =
-            consistency == Consistency::ShutOff || !self.guest.is_active && consistency == Consistency::Crash;
+            consistency == Consistency::ShutOff || !found.guest.is_active && consistency == Consistency::Crash;
         if !was_inactive {
             return Ok(Some(consistency));
         }
-        let view = member.newest_view().await.map_err(of_cluster)?;
+        let view = self.member.newest_view().await?;
         let has_client = |id| view.attachments.get(&id).is_some_and(|all| all.keys().any(|it| it.snapshot().is_none()));
-        let in_use: Vec<_> = self.guest.volumes.iter().filter(|it| has_client(it.id)).collect();
+        let in_use: Vec<_> = found.guest.volumes.iter().filter(|it| has_client(it.id)).collect();
         // A shared volume may be in use by another guest.
         let is_shared = in_use.iter().all(|volume| view.is_shared(volume.id)) && guest.freeze != FreezeMode::Required;
         Ok(if in_use.is_empty() { Some(consistency) } else { is_shared.then_some(Consistency::Crash) })

@@ -1,6 +1,7 @@
 //! Checks the source that an admin has named, and holds its backup (docs/design/sources.md#holds).
 
-use crate::operations::{LIST_TIMEOUT, Scheduler};
+use crate::repositories::LIST_TIMEOUT;
+use crate::scheduler::Scheduler;
 use crate::sources::{IMAGES, Stored};
 use xsan_api::{ApiError, SourceIdentity, SourceLocation};
 use xsan_backup::{Background, Backup, BackupId};
@@ -50,14 +51,11 @@ impl Scheduler {
             return Err(ApiError::new(ErrorKind::Invalid, message, "name a copy of that source").into());
         }
         if let SourceLocation::Backup { place, key_file, .. } = &mut location {
-            if key_file.as_ref().is_some_and(|path| std::path::Path::new(path).is_relative()) {
-                return Err(ClusterError::Invalid("the key file must be an absolute path".into()));
-            }
-            *place = crate::system::normalize(place)?;
+            *place = crate::system::normalize(place, key_file.as_deref())?;
         }
         let hold = BackupId(original.map_or(0, |it| it.hold));
         let backup = self.in_time(async {
-            let Some(stored) = Stored::open(&**self.runner()?, &location).await? else { return Ok(None) };
+            let Some(stored) = Stored::open(self.runner()?, &location).await? else { return Ok(None) };
             let reader = stored.run(|repository, id| async move { repository.held_reader(id, hold).await }).await;
             Ok(Some(reader.map_err(|it| it.error)?.backup().clone()))
         });
@@ -82,7 +80,7 @@ impl Scheduler {
     pub async fn hold_source(&self, source: &Source, is_needed: bool) -> Result<(), ApiError> {
         let hold = BackupId(source.hold);
         self.in_time(async {
-            let Some(stored) = Stored::open(&**self.runner()?, &source.location).await? else { return Ok(()) };
+            let Some(stored) = Stored::open(self.runner()?, &source.location).await? else { return Ok(()) };
             let changed = stored.run(|repository, id| async move {
                 if is_needed { repository.hold(id, hold).await } else { repository.release(hold).await }
             });

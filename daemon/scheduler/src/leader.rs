@@ -4,7 +4,7 @@ use raft_meta::Consensus;
 use std::time::Duration;
 use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::snapshots::Orphans;
-use xsan_control::backups::{Step, next_step, verification};
+use xsan_control::backups::{Step, next_step};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -12,15 +12,12 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 async fn advance(member: &Member, orphans: &mut Orphans) -> Result<Option<Duration>, ClusterError> {
     while member.leads() {
         let time = member.recorded_time().await?;
-        let (view, one_process) = (member.view(), member.own().is_none());
-        let command = match next_step(&view, time.millis, one_process) {
-            Step::Propose(command) => command.into(),
-            Step::Wait(wait) => match verification::next_step(&view, time.millis, one_process) {
-                verification::Step::Propose(records) => records.into(),
-                verification::Step::Wait(other) => match orphans.next(&view, time.confirmed_millis) {
-                    Some(command) => command,
-                    None => return Ok(wait.into_iter().chain(other).min()),
-                },
+        let view = member.view();
+        let command = match next_step(&view, time.millis, member.own().is_none()) {
+            Step::Propose(command) => command,
+            Step::Wait(wait) => match orphans.next(&view, time.confirmed_millis) {
+                Some(command) => command,
+                None => return Ok(wait),
             },
         };
         member.propose(command).await?;

@@ -2,15 +2,13 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `operations`, `check` | setting, running and removing a schedule, and the check of its repository on every host |
-//! | `named` | the repositories that jobs use |
-//! | `leader` | creates a job for each attempt that is due, and deletes the snapshots of removed schedules |
-//! | `worker`, `attempt`, `meter` | the work of such a job |
-//! | `pins`, `guests` | creates the snapshots of an attempt, with the guest frozen |
-//! | `all_guests` | the attempt of a schedule that has all guests |
-//! | `verifier` | verifies the backups of schedules |
+//! | `schedules`, `check` | setting, running and removing a schedule, and the check of its repository on every host |
+//! | `leader` | starts the attempts that are due, and deletes the snapshots of removed schedules |
+//! | `tasks`, `meter` | the attempts that the job runner runs on this host, and their progress |
+//! | `attempt`, `all_guests`, `retention`, `verifier` | the work of an attempt |
+//! | `snapshots`, `guests`, `thaws` | its snapshots, and the freezing and thawing of guests |
+//! | `repositories` | the repositories that jobs use |
 //! | `sources`, `inspection` | open and check the sources of instant restores and imports |
-//! | `thaws` | thaws the guests of interrupted backups |
 //! | `runner`, `system` | the interface to repositories, and its implementation outside the simulator |
 #![forbid(unsafe_code)]
 
@@ -21,22 +19,22 @@ mod guests;
 mod inspection;
 mod leader;
 mod meter;
-mod named;
-mod operations;
-mod pins;
+mod repositories;
+mod retention;
 mod runner;
+mod scheduler;
+mod schedules;
+mod snapshots;
 mod sources;
 mod system;
+mod tasks;
 mod thaws;
 mod verifier;
-mod worker;
 
-pub use check::CheckBackup;
-pub use guests::ListGuests;
-pub use guests::{FindGuest, GuestState, SnapshotGuest};
 pub use inspection::Inspected;
-pub use named::NamedRepository;
-pub use operations::Scheduler;
-pub use runner::Verified;
-pub use runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
+pub use meter::Meter;
+pub use repositories::NamedRepository;
+pub use retention::Retention;
+pub use runner::{Damage, Destination, Pending, Repository, Runner, Snapshots, Verified};
+pub use scheduler::{Scheduler, Task};
 pub use system::SystemRunner;

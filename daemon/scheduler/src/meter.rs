@@ -1,59 +1,54 @@
-//! The progress of the transfer that an attempt is performing.
+//! The progress of a transfer.
 
-use crate::runner::{OnProgress, Pending};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
-use xsan_api::ApiError;
-use xsan_cluster::report::BackupProgress;
-use xsan_env::{Env, Moment};
+use xsan_backup::{OnProgress, Progress};
+use xsan_env::{Env, Moment, Mutex};
 
-pub(crate) struct Meter {
+/// Measures one transfer at a time.
+pub struct Meter {
     env: Env,
     reading: Mutex<Reading>,
 }
 
-#[derive(Clone, Copy)]
 struct Reading {
     began: Moment,
     changed: Moment,
-    done_bytes: u64,
-    total_bytes: u64,
+    progress: Progress,
 }
 
 impl Reading {
     fn new(now: Moment) -> Self {
-        Self { began: now, changed: now, done_bytes: 0, total_bytes: 0 }
+        Self { began: now, changed: now, progress: Progress::default() }
     }
 }
 
 impl Meter {
-    pub(crate) fn new(env: &Env) -> Self {
-        Self { env: env.clone(), reading: Mutex::new(Reading::new(env.now())) }
+    /// A meter that has measured nothing yet.
+    pub fn new(env: &Env) -> Arc<Self> {
+        Arc::new(Self { env: env.clone(), reading: Mutex::new(Reading::new(env.now())) })
     }
 
-    fn with<T>(&self, access: impl FnOnce(&mut Reading) -> T) -> T {
-        access(&mut self.reading.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    pub(crate) fn report(&self, schedule: u32, attempt: u64, is_verification: bool) -> BackupProgress {
-        let Reading { began, done_bytes, total_bytes, .. } = self.with(|reading| *reading);
-        let millis = u64::try_from(self.env.now().since(began).as_millis()).unwrap_or(u64::MAX);
-        BackupProgress { schedule, attempt, done_bytes, total_bytes, millis, is_verification }
-    }
-
-    /// Runs a transfer; `None` if it makes no progress for `limit`.
-    pub(crate) async fn measure<'a, T>(
-        self: &Arc<Self>,
-        limit: Duration,
-        start: impl FnOnce(OnProgress) -> Pending<'a, T>,
-    ) -> Option<Result<T, ApiError>> {
-        self.with(|reading| *reading = Reading::new(self.env.now()));
+    /// Begins a transfer, which reports to the result.
+    pub fn begin(self: &Arc<Self>) -> OnProgress {
+        *self.reading.lock() = Reading::new(self.env.now());
         let meter = Arc::clone(self);
-        let mut transfer = start(Arc::new(move |done_bytes, total_bytes| {
-            meter.with(|reading| *reading = Reading { changed: meter.env.now(), done_bytes, total_bytes, ..*reading });
-        }));
+        Arc::new(move |progress| {
+            let reading = &mut *meter.reading.lock();
+            (reading.changed, reading.progress) = (meter.env.now(), progress);
+        })
+    }
+
+    /// How far the transfer is, and how long it has run.
+    pub fn read(&self) -> (Progress, Duration) {
+        let reading = self.reading.lock();
+        (reading.progress, self.env.now().since(reading.began))
+    }
+
+    /// Waits for the transfer; `None` if it makes no progress for `limit`.
+    pub(crate) async fn watch<T>(&self, limit: Duration, mut transfer: impl Future<Output = T> + Unpin) -> Option<T> {
         loop {
-            let stalled = self.env.now().since(self.with(|reading| reading.changed));
+            let stalled = self.env.now().since(self.reading.lock().changed);
             let left = limit.checked_sub(stalled).filter(|left| !left.is_zero())?;
             if let Some(result) = self.env.timeout(left, &mut transfer).await {
                 return Some(result);

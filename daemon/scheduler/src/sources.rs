@@ -1,6 +1,7 @@
 //! Opens backups, images and NBD exports as the sources of volumes (docs/design/sources.md#sources).
 
 use crate::runner::{Destination, Runner};
+use crate::system;
 use std::ops::Range;
 use std::sync::Arc;
 use xsan_api::SourceFault::{Damaged, Unreachable, Unusable};
@@ -10,7 +11,7 @@ use xsan_backup_client::Store;
 use xsan_cluster::sources::Source;
 use xsan_env::Env;
 use xsan_serving::sources::{OpenSource, Opener, Pending};
-use xsan_types::{BlockRange, ErrorKind, Lba};
+use xsan_types::{BlockRange, Lba};
 use xsan_virt::image::Origin;
 
 /// Reads images. Its threads are those of no guest, and it has the sockets and child processes that they need.
@@ -19,8 +20,6 @@ pub(crate) static IMAGES: Background = Background::new("xsan-image");
 /// A backup in an open repository.
 #[derive(Clone)]
 pub(crate) struct Stored {
-    /// Runs what hashes and decrypts.
-    env: Env,
     store: Store,
     id: BackupId,
 }
@@ -29,18 +28,16 @@ impl Stored {
     /// `None`: the location is not that of a backup.
     pub async fn open(runner: &dyn Runner, location: &SourceLocation) -> Result<Option<Self>, ApiError> {
         let SourceLocation::Backup { place, key_file, id } = location else { return Ok(None) };
-        let invalid = |message| ApiError::new(ErrorKind::Invalid, message, "");
-        let id = id.parse().map_err(|_| invalid("the ID of the backup is invalid"))?;
-        let repository = runner.open(&Destination { place: place.clone(), key_file: key_file.clone() }, false).await?;
-        let (env, store) = repository.as_store().ok_or_else(|| invalid("this repository supports only schedules"))?;
-        Ok(Some(Self { env, store, id }))
+        let (id, destination) =
+            (system::parse_id(id)?, Destination { place: place.clone(), key_file: key_file.clone() });
+        Ok(Some(Self { store: system::open(runner, &destination, false).await?, id }))
     }
 
     pub async fn run<T: Send + 'static, F: Future<Output = Result<T, RepositoryError>> + Send + 'static>(
         &self,
         work: impl FnOnce(xsan_backup::Repository, BackupId) -> F,
     ) -> Result<T, SourceError> {
-        Background::run(&self.env, work(self.store.repository.clone(), self.id)).await.map_err(|cause| {
+        Background::run(&self.store.env, work(self.store.repository.clone(), self.id)).await.map_err(|cause| {
             let fault = match cause {
                 RepositoryError::Damaged { .. } => Damaged,
                 RepositoryError::Unknown(_) => Unusable,

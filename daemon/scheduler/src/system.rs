@@ -1,25 +1,20 @@
 //! Runs backups with this host's mounts, credentials and key files. It reads snapshots through the daemon's own sockets.
 
-use crate::runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots, Verified};
-use crate::thaws::Thawer;
-use std::path::PathBuf;
+use crate::retention::Retention;
+use crate::runner::{Damage, Destination, Pending, Repository, Runner, Snapshots, Verified};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{ApiError, FreezeMode, SnapshotInfo, VerifyDepth};
-use xsan_backup::{Background, Backup, BackupId, Consistency, Depth, List, Objects, Place, Progress};
-use xsan_backup_client::freeze::Freezer;
+use xsan_api::{ApiError, SnapshotInfo, VerifyDepth};
+use xsan_backup::{Background, Backup, Consistency, Depth, List, OnProgress, Place, Progress};
 use xsan_backup_client::{
-    Freeze, Guest, GuestOptions, Location, Observer, Prune, PruneOptions, Restore, Store, back_up_listed,
-    back_up_snapshots, count_damaged, list_guests, parse_place, read_key, series, snapshot_guest, verify_remaining,
+    Guest, Location, Observer, Prune, PruneOptions, Restore, Store, Transfer, count_damaged, parse_place, read_key,
+    series, verify_remaining,
 };
 use xsan_cluster::ClusterError;
-use xsan_cluster::backup_guests::ScheduledGuest;
-use xsan_cluster::report::FrozenGuest;
-use xsan_control::backups::retention::{Retention, Stored, StoredGuest};
-use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, quote};
 use xsan_types::{ClusterId, ErrorKind, VolumeId};
 
@@ -27,7 +22,7 @@ use xsan_types::{ClusterId, ErrorKind, VolumeId};
 const KEY_READS_MAX: usize = 4;
 
 /// How long an attempt uses one listing of the repository. A listing reads every root, which is too slow for each volume.
-const LISTING_MAX_AGE: Duration = Duration::from_secs(600);
+const LISTING_MAX_AGE: Duration = Duration::from_mins(10);
 
 /// Runs the transfers and prunes, which copy, hash and decrypt too much for the worker that serves guests.
 static BACKUPS: Background = Background::new("xsan-backup");
@@ -35,31 +30,47 @@ static BACKUPS: Background = Background::new("xsan-backup");
 pub(crate) const CREDENTIALS_ADVICE: &str =
     "check the bucket, and the S3 settings in /etc/xsan/s3.env on each node; the daemon reads that file when it starts";
 
-/// The canonical form of a location.
-pub(crate) fn normalize(place: &str) -> Result<String, ClusterError> {
+/// The canonical form of a location. Relative paths are refused, because they depend on the process.
+pub(crate) fn normalize(place: &str, key_file: Option<&str>) -> Result<String, ClusterError> {
+    if key_file.is_some_and(|path| Path::new(path).is_relative()) {
+        return Err(ClusterError::Invalid("the key file must be an absolute path".into()));
+    }
     if matches!(place.parse(), Ok(Place::Directory(path)) if path.is_relative()) {
         return Err(ClusterError::Invalid("the directory of the repository must be an absolute path".into()));
     }
     parse_place(place).map(|place| place.to_string()).map_err(ClusterError::Invalid)
 }
 
-fn convert(error: ClientError) -> ApiError {
-    match error {
-        ClientError::Refused(error) => error,
-        other => ApiError::new(ErrorKind::Unavailable, other.to_string(), ""),
-    }
-}
-
 fn with_advice(error: ClientError, advice: &str) -> ApiError {
-    ApiError { next_step: Some(advice.to_owned()), ..convert(error) }
+    ApiError { next_step: Some(advice.to_owned()), ..error.into() }
 }
 
-fn logger() -> Observer {
+pub(crate) fn logger() -> Observer {
     Observer::new(|notice| tracing::info!(notice, "notice from a backup or restore"))
 }
 
-fn meter(on_progress: OnProgress) -> Observer {
-    logger().with_progress(Arc::new(move |Progress { done, total }| on_progress(done, total)))
+/// Opens the repository at a destination. If there is none, it is created only if `may_create`.
+pub(crate) async fn open(runner: &dyn Runner, destination: &Destination, may_create: bool) -> Result<Store, ApiError> {
+    let (location, place) = (runner.connect(destination).await?, &destination.place);
+    let is_bucket = matches!(parse_place(place), Ok(Place::S3 { .. }));
+    // The daemon may reach another server than the user's shell does.
+    let failed = |error: ClientError| {
+        let error = ApiError::from(error);
+        let steps = error.next_step.as_deref().into_iter().chain(is_bucket.then_some(CREDENTIALS_ADVICE));
+        ApiError { next_step: Some(Vec::from_iter(steps).join("; ")).filter(|it| !it.is_empty()), ..error }
+    };
+    match location.find().await.map_err(failed)? {
+        Some(store) => Ok(store),
+        None if may_create => Ok(location.create().await?),
+        None => {
+            location.check_not_deleted().await?;
+            let check = if is_bucket { CREDENTIALS_ADVICE } else { "check that it is mounted" };
+            let to = quote::shell(place);
+            let advice =
+                format!("{check}; if a schedule's repository is lost, set the schedule again with `--to {to}`");
+            Err(ApiError::new(ErrorKind::NotFound, format!("there is no repository at {place}"), &advice))
+        }
+    }
 }
 
 /// The [`Runner`] of a daemon.
@@ -68,121 +79,51 @@ pub struct SystemRunner {
     admin_socket: PathBuf,
     cluster: ClusterId,
     key_reads: Arc<Semaphore>,
-    thawer: Thawer,
 }
 
 impl SystemRunner {
     /// `admin_socket` is that of this process, in its directory.
     pub fn new(env: &Env, cluster: ClusterId, admin_socket: PathBuf) -> Self {
-        let key_reads = Arc::new(Semaphore::new(KEY_READS_MAX));
-        let thawer = Thawer::new(env, admin_socket.parent().map(PathBuf::from).unwrap_or_default());
-        Self { env: env.clone(), admin_socket, cluster, key_reads, thawer }
-    }
-
-    async fn connect(&self, destination: &Destination) -> Result<Location, ApiError> {
-        let place = parse_place(&destination.place).map_err(|text| ApiError::new(ErrorKind::Invalid, text, ""))?;
-        let env = BACKUPS.env(&self.env);
-        let key = match destination.key_file.clone() {
-            Some(path) => {
-                let permit = Arc::clone(&self.key_reads).acquire_owned().await;
-                let (key, _permit) = env.blocking(move || (read_key(path.as_ref()), permit)).await;
-                Some(key.map_err(|error| with_advice(error, "every node needs the same key file at this path"))?)
-            }
-            None => None,
-        };
-        // The client's advice is for a user's shell, not for the daemon's environment.
-        let is_bucket = matches!(place, Place::S3 { .. });
-        let failed = |error| if is_bucket { with_advice(error, CREDENTIALS_ADVICE) } else { convert(error) };
-        let location = Location::connect(env, place, key).await.map_err(failed)?;
-        Ok(location.with_key_file(destination.key_file.as_ref().map(AsRef::as_ref)))
+        Self { env: env.clone(), admin_socket, cluster, key_reads: Arc::new(Semaphore::new(KEY_READS_MAX)) }
     }
 }
 
 impl Runner for SystemRunner {
-    fn objects<'a>(&'a self, destination: &'a Destination) -> Pending<'a, Arc<dyn Objects>> {
-        Box::pin(async move { Ok(Arc::clone(self.connect(destination).await?.objects())) })
+    fn connect<'a>(&'a self, Destination { place, key_file }: &'a Destination) -> Pending<'a, Location> {
+        Box::pin(async move {
+            let place = parse_place(place).map_err(|text| ApiError::new(ErrorKind::Invalid, text, ""))?;
+            let env = BACKUPS.env(&self.env);
+            let key = match key_file.clone() {
+                Some(path) => {
+                    let permit = Arc::clone(&self.key_reads).acquire_owned().await;
+                    let (key, _permit) = env.blocking(move || (read_key(path.as_ref()), permit)).await;
+                    Some(key.map_err(|error| with_advice(error, "every node needs the same key file at this path"))?)
+                }
+                None => None,
+            };
+            // The client's advice is for a user's shell, not for the daemon's environment.
+            let is_bucket = matches!(place, Place::S3 { .. });
+            let failed = |error| if is_bucket { with_advice(error, CREDENTIALS_ADVICE) } else { error.into() };
+            let location = Location::connect(env, place, key).await.map_err(failed)?;
+            Ok(location.with_key_file(key_file.as_ref().map(AsRef::as_ref)))
+        })
     }
 
     fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>> {
         Box::pin(async move {
-            let location = self.connect(destination).await?;
-            let is_bucket = matches!(parse_place(&destination.place), Ok(Place::S3 { .. }));
-            // The daemon may reach another server than the user's shell does.
-            let failed = |error| {
-                let error = convert(error);
-                let steps = error.next_step.as_deref().into_iter().chain(is_bucket.then_some(CREDENTIALS_ADVICE));
-                ApiError { next_step: Some(Vec::from_iter(steps).join("; ")).filter(|it| !it.is_empty()), ..error }
-            };
-            let store = match location.find().await.map_err(failed)? {
-                Some(store) => store,
-                None if may_create => location.create().await.map_err(convert)?,
-                None => {
-                    if let Some(deletion) = location.deletion().await {
-                        return Err(convert(deletion));
-                    }
-                    let text = format!("there is no repository at {}", destination.place);
-                    let place = quote::shell(&destination.place);
-                    let check = if is_bucket { CREDENTIALS_ADVICE } else { "check that it is mounted" };
-                    let advice = format!(
-                        "{check}; if a schedule's repository is lost, set the schedule again with `--to {place}`"
-                    );
-                    return Err(ApiError::new(ErrorKind::NotFound, text, &advice));
-                }
-            };
-            let env = BACKUPS.env(&self.env);
-            let client = Client::new(env.clone(), self.admin_socket.clone());
-            Ok(Box::new(Open { env, client, cluster: self.cluster, store, listing: Arc::default() })
-                as Box<dyn Repository>)
+            let store = open(self, destination, may_create).await?;
+            Ok(Box::new(OpenRepository::new(store, self.cluster, &self.admin_socket)) as Box<dyn Repository>)
         })
     }
 
-    fn find_guest<'a>(&'a self, domain: &'a str) -> Pending<'a, Guest> {
-        Box::pin(async move {
-            let status = Client::new(self.env.clone(), self.admin_socket.clone()).status().await.map_err(convert)?;
-            Guest::read(&status, domain, &logger()).await.map_err(convert)
-        })
-    }
-
-    fn describe_guest<'a>(&'a self, domain: &'a str, with_files: bool) -> Pending<'a, Guest> {
-        Box::pin(async move {
-            let status = Client::new(self.env.clone(), self.admin_socket.clone()).status().await.map_err(convert)?;
-            Guest::describe(&status, domain, with_files).await.map_err(convert)
-        })
-    }
-
-    fn list_guests(&self) -> Pending<'_, Option<Vec<String>>> {
-        Box::pin(async move { list_guests().await.map_err(convert) })
-    }
-
-    fn while_frozen<'a>(&'a self, guest: &'a ScheduledGuest, snapshot: Pending<'a, ()>) -> Pending<'a, Consistency> {
-        Box::pin(async move {
-            let freeze = match guest.freeze {
-                FreezeMode::IfPossible => Freeze::IfPossible,
-                FreezeMode::Required => Freeze::Required,
-                FreezeMode::Never => Freeze::Never,
-            };
-            let options = GuestOptions { domain: guest.domain.clone(), freeze, whole: false, allow_plain: false };
-            let node_dir = Some(self.thawer.node_dir.clone());
-            let mut freezer = Freezer::of_this_program(self.env.clone(), &guest.domain, node_dir);
-            let snapshot = async { snapshot.await.map_err(ClientError::from) };
-            let created = snapshot_guest(&self.env, &options, &mut freezer, &logger(), snapshot).await;
-            freezer.thaw().await.map_err(convert)?;
-            created.map(|((), consistency)| consistency).map_err(convert)
-        })
-    }
-
-    fn thaw_guests(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.thawer.run())
-    }
-
-    fn frozen_guests(&self) -> Vec<FrozenGuest> {
-        self.thawer.frozen_guests()
+    fn admin_socket(&self) -> Option<&Path> {
+        Some(&self.admin_socket)
     }
 }
 
+/// A repository that exchanges data with the volumes of this cluster.
 #[derive(Clone)]
-struct Open {
-    env: Env,
+pub struct OpenRepository {
     client: Client,
     cluster: ClusterId,
     store: Store,
@@ -196,156 +137,147 @@ struct Listing {
     list: List,
 }
 
-impl Open {
+impl OpenRepository {
+    pub(crate) fn new(store: Store, cluster: ClusterId, admin_socket: &Path) -> Self {
+        Self {
+            client: Client::new(store.env.clone(), admin_socket.to_owned()),
+            cluster,
+            store,
+            listing: Arc::default(),
+        }
+    }
+
+    /// Runs `work` on the threads of the repository.
+    fn run<T: Send + 'static, F>(&self, work: impl FnOnce(Self) -> F) -> Pending<'_, T>
+    where
+        F: Future<Output = Result<T, ApiError>> + Send + 'static,
+    {
+        Box::pin(Background::run(&self.store.env, work(self.clone())))
+    }
+
     async fn listing(&self) -> Result<MutexGuard<'_, Listing>, ApiError> {
-        let mut listing = self.listing.lock().await;
-        if listing.read_at.is_none_or(|time| self.env.now().since(time) > LISTING_MAX_AGE) {
-            *listing = Listing { list: self.store.list().await.map_err(convert)?, read_at: Some(self.env.now()) };
+        let (mut listing, env) = (self.listing.lock().await, &self.store.env);
+        if listing.read_at.is_none_or(|time| env.now().since(time) > LISTING_MAX_AGE) {
+            *listing = Listing { list: self.store.list().await?, read_at: Some(env.now()) };
         }
         Ok(listing)
     }
 
-    /// One lookup for all volumes, so that no rename can make the backup read one twice and another not at all.
-    async fn find(&self, snapshots: &Snapshots) -> Result<Vec<SnapshotInfo>, ApiError> {
-        let mut found: Vec<SnapshotInfo> = self.client.list_snapshots().await.map_err(convert)?;
-        found.retain(|snapshot| snapshot.name == snapshots.name && snapshots.volumes.contains(&snapshot.volume));
-        if found.len() < snapshots.volumes.len() {
-            let text = "a volume or its snapshot was renamed or deleted during the backup";
-            return Err(ApiError::new(ErrorKind::NotFound, text, ""));
-        }
-        Ok(found)
+    /// Backs up a snapshot, unless it already has an intact backup with this label.
+    async fn send(
+        &self,
+        snapshot: &SnapshotInfo,
+        label: Option<&str>,
+        on_progress: OnProgress,
+    ) -> Result<Backup, ApiError> {
+        let (list, observer) = (&mut self.listing().await?.list, logger().with_progress(on_progress));
+        let (client, store, status) = (&self.client, &self.store, &self.client.status().await?);
+        Ok(Transfer { client, store, status, cluster: self.cluster, list, label, observer: &observer }
+            .back_up(snapshot, false)
+            .await?)
+    }
+
+    /// Backs up a snapshot outside any schedule. Returns the ID of the backup.
+    pub fn back_up(&self, snapshot: SnapshotInfo, on_progress: OnProgress) -> Pending<'_, String> {
+        self.run(|this| async move {
+            this.store.warn_of_locks(&logger()).await;
+            Ok(this.send(&snapshot, None, on_progress).await?.id.to_string())
+        })
+    }
+
+    /// Writes a backup to the incomplete volume with this name and token.
+    pub fn restore(&self, backup: String, name: String, token: u64, on_progress: OnProgress) -> Pending<'_, ()> {
+        self.run(|this| async move {
+            let (backup, observer) = (parse_id(&backup)?, logger().with_progress(on_progress));
+            Ok(Restore::into_marked(&this.client, &this.store, backup, (&name, token), &observer).await?)
+        })
     }
 }
 
-impl Repository for Open {
+pub(crate) fn parse_id(text: &str) -> Result<xsan_backup::BackupId, ApiError> {
+    text.parse().map_err(|_| ApiError::new(ErrorKind::Invalid, "the ID of the backup is invalid", ""))
+}
+
+impl Repository for OpenRepository {
     fn id(&self) -> String {
         self.store.repository.id()
     }
 
-    fn store<'a>(&'a self, snapshots: &'a Snapshots, on_progress: OnProgress) -> Pending<'a, u64> {
-        let (this, snapshots) = (self.clone(), snapshots.clone());
-        Box::pin(Background::run(&self.env, async move {
+    fn store(&self, Snapshots { name, volumes, label }: Snapshots, on_progress: OnProgress) -> Pending<'_, u64> {
+        self.run(|this| async move {
+            // One lookup for all volumes, so that no rename can make the backup read one twice and another not at all.
+            let mut snapshots = this.client.list_snapshots().await?;
+            snapshots.retain(|snapshot| snapshot.name == name && volumes.contains(&snapshot.volume));
+            if snapshots.len() < volumes.len() {
+                let text = "a volume or its snapshot was renamed or deleted during the backup";
+                return Err(ApiError::new(ErrorKind::NotFound, text, ""));
+            }
             let (mut sent_bytes, done_bytes) = (0, Arc::new(AtomicU64::new(0)));
-            let store = this.store.clone().with_label(&snapshots.label);
-            for snapshot in this.find(&snapshots).await? {
+            for snapshot in snapshots {
                 let (earlier, done_bytes) = (done_bytes.load(Ordering::Relaxed), Arc::clone(&done_bytes));
                 let on_progress = Arc::clone(&on_progress);
-                on_progress(earlier, earlier);
-                let observer = logger().with_progress(Arc::new(move |Progress { done, total }| {
+                let on_progress = Arc::new(move |Progress { done, total }| {
                     done_bytes.store(earlier.saturating_add(done), Ordering::Relaxed);
-                    on_progress(earlier.saturating_add(done), earlier.saturating_add(total));
-                }));
-                let stored =
-                    back_up_listed(&this.client, &store, &mut this.listing().await?.list, &snapshot, &observer).await;
-                let backup = stored.map_err(|error| {
-                    let error = convert(error);
-                    ApiError { message: format!("volume {}: {}", snapshot.volume, error.message), ..error }
-                })?;
-                sent_bytes += backup.sent_bytes;
+                    on_progress(Progress { done: earlier.saturating_add(done), total: earlier.saturating_add(total) });
+                });
+                on_progress(Progress::default());
+                let failed =
+                    |it: ApiError| ApiError { message: format!("volume {}: {}", snapshot.volume, it.message), ..it };
+                sent_bytes += this.send(&snapshot, Some(&label), on_progress).await.map_err(failed)?.sent_bytes;
             }
             Ok(sent_bytes)
-        }))
+        })
     }
 
-    fn back_up(&self, snapshot: SnapshotInfo, on_progress: OnProgress) -> Pending<'_, String> {
-        let this = self.clone();
-        Box::pin(Background::run(&self.env, async move {
-            let backups = back_up_snapshots(&this.client, &this.store, &[snapshot], &meter(on_progress)).await;
-            Ok(backups.map_err(convert)?.iter().map(|backup| backup.id.to_string()).collect())
-        }))
-    }
-
-    fn restore(&self, backup: &str, (name, token): (String, u64), on_progress: OnProgress) -> Pending<'_, ()> {
-        let (this, backup) = (self.clone(), backup.parse().ok());
-        Box::pin(Background::run(&self.env, async move {
-            let backup =
-                backup.ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the ID of the backup is invalid", ""))?;
-            Restore::into_marked(&this.client, &this.store, backup, (&name, token), &meter(on_progress))
-                .await
-                .map_err(convert)
-        }))
-    }
-
-    fn add_guest<'a>(&'a self, label: &'a str, guest: &'a Guest, consistency: Consistency) -> Pending<'a, ()> {
-        let (this, label, guest) = (self.clone(), label.to_owned(), guest.clone());
-        Box::pin(Background::run(&self.env, async move {
+    fn add_guest(&self, label: String, guest: Guest, consistency: Consistency) -> Pending<'_, ()> {
+        self.run(|this| async move {
             let is_own = |backup: &&Backup| backup.cluster == this.cluster && backup.label.as_ref() == Some(&label);
             let backups: Vec<Backup> = this.listing().await?.list.backups.iter().filter(is_own).cloned().collect();
-            guest.store(&this.store, this.cluster, &backups, consistency).await.map(drop).map_err(convert)
-        }))
+            Ok(guest.store(&this.store, this.cluster, &backups, consistency).await.map(drop)?)
+        })
     }
 
-    fn damage<'a>(&'a self, name: &'a str) -> Pending<'a, Option<Damage>> {
-        let (store, name) = (self.store.clone(), name.to_owned());
-        Box::pin(Background::run(&self.env, async move {
-            let list = store.repository.list().await.map_err(|error| convert(store.error(&error)))?;
-            let marked = list.backups.iter().filter(|backup| list.marked.contains_key(&backup.id));
-            let backups = marked.filter(|backup| series(backup) == Some(&name)).count();
-            Ok((backups > 0).then(|| Damage { backups, verify: store.commands.verify() }))
-        }))
+    fn damage(&self, name: String) -> Pending<'_, Option<Damage>> {
+        self.run(|this| async move {
+            let list = this.store.list().await?;
+            let backups = list.backups.iter().filter(|it| !list.is_intact(it) && series(it) == Some(&name)).count();
+            Ok((backups > 0).then(|| Damage { backups, verify: this.store.commands.verify() }))
+        })
     }
 
-    fn verify<'a>(
-        &'a self,
-        name: &'a str,
+    fn verify(
+        &self,
+        name: String,
         first: VolumeId,
         depth: VerifyDepth,
         on_progress: OnProgress,
-    ) -> Pending<'a, Option<Verified>> {
-        let (this, name) = (self.clone(), name.to_owned());
-        Box::pin(Background::run(&self.env, async move {
+    ) -> Pending<'_, Option<Verified>> {
+        self.run(|this| async move {
             let is_left = |it: &&Backup| it.cluster == this.cluster && series(it) == Some(&name) && it.volume >= first;
             let left =
                 Vec::from_iter(this.listing().await?.list.backups.iter().filter(is_left).map(|it| (it.volume, it.id)));
             let Some(&(volume, _)) = left.iter().min() else { return Ok(None) };
             let ids = left.iter().filter(|(other, _)| *other == volume).map(|(_, id)| *id).collect();
             let depth = if depth == VerifyDepth::Full { Depth::Full } else { Depth::Quick };
-            let report = verify_remaining(&this.store, depth, Some(ids), &meter(on_progress)).await.map_err(convert)?;
-            this.store.repository.remember(depth, &report).await.map_err(|error| convert(this.store.error(&error)))?;
+            let report = verify_remaining(&this.store, depth, Some(ids), &logger().with_progress(on_progress)).await?;
+            this.store.repository.remember(depth, &report).await.map_err(|error| this.store.error(&error))?;
             Ok(Some(Verified { volume, backups: report.backups as u64 }))
-        }))
+        })
     }
 
-    fn count_damaged<'a>(&'a self, name: &'a str) -> Pending<'a, u64> {
-        let (store, name) = (self.store.clone(), name.to_owned());
-        Box::pin(Background::run(&self.env, async move { count_damaged(&store, &name).await.map_err(convert) }))
+    fn count_damaged(&self, name: String) -> Pending<'_, u64> {
+        self.run(|this| async move { Ok(count_damaged(&this.store, &name).await?) })
     }
 
-    fn as_store(&self) -> Option<(Env, Store)> {
-        Some((self.env.clone(), self.store.clone()))
-    }
-
-    fn list(&self) -> Option<Pending<'_, List>> {
-        let store = self.store.clone();
-        Some(Box::pin(Background::run(&self.env, async move {
-            store.repository.list().await.map_err(|error| convert(store.error(&error)))
-        })))
-    }
-
-    fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool> {
-        let (this, retention) = (self.clone(), retention.clone());
-        Box::pin(Background::run(&self.env, async move {
-            let mut prune = Prune::plan(&this.store, &PruneOptions::default()).await.map_err(convert)?;
-            let list = &prune.catalog.list;
-            let own = list.backups.iter().filter(|backup| backup.cluster == this.cluster).map(|backup| Stored {
-                id: backup.id.0,
-                volume: backup.volume,
-                label: backup.label.clone(),
-                made_at: backup.made_at,
-                is_intact: !list.marked.contains_key(&backup.id),
-            });
-            let guests = prune.catalog.guests.backups.iter().filter(|guest| guest.cluster == this.cluster);
-            let guests = guests.map(|guest| StoredGuest {
-                name: guest.name.clone(),
-                disks: guest.disks.iter().map(|disk| disk.backup.0).collect(),
-            });
-            let outdated = retention.outdated_with(&Vec::from_iter(own), &Vec::from_iter(guests));
-            prune.add(outdated.into_iter().map(BackupId).collect());
+    fn prune(&self, retention: Retention) -> Pending<'_, bool> {
+        self.run(|this| async move {
+            let mut prune = Prune::plan(&this.store, &PruneOptions::default()).await?;
+            prune.add(retention.outdated(&prune.catalog.list, &prune.catalog.guests.backups));
             match prune.run(&this.store).await {
                 Ok(_) => Ok(true),
                 Err(xsan_backup::Error::PruneRuns | xsan_backup::Error::KeptMissing(_)) => Ok(false),
-                Err(error) => Err(convert(this.store.error(&error))),
+                Err(error) => Err(this.store.error(&error).into()),
             }
-        }))
+        })
     }
 }

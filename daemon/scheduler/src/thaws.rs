@@ -4,11 +4,11 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_backup_client::freeze::{FreezeRecord, thaw_command, try_thaw};
 use xsan_cluster::report::FrozenGuest;
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 
 /// How often it looks for abandoned records. A killed `xsan virt backup` leaves one without telling the daemon.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -18,29 +18,20 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 pub(crate) struct Thawer {
     env: Env,
-    pub node_dir: PathBuf,
     /// The thaws that have not succeeded, by their records.
-    failed: Mutex<BTreeMap<PathBuf, FrozenGuest>>,
+    pub failed: Mutex<BTreeMap<PathBuf, FrozenGuest>>,
 }
 
 impl Thawer {
-    pub(crate) fn new(env: &Env, node_dir: PathBuf) -> Self {
-        Self { env: env.clone(), node_dir, failed: Mutex::default() }
-    }
-
-    fn failed(&self) -> MutexGuard<'_, BTreeMap<PathBuf, FrozenGuest>> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn frozen_guests(&self) -> Vec<FrozenGuest> {
-        self.failed().values().cloned().collect()
+    pub(crate) fn new(env: &Env) -> Self {
+        Self { env: env.clone(), failed: Mutex::default() }
     }
 
     /// Runs until it is dropped. Each thaw keeps its record locked, so it is started only once.
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn run(self: Arc<Self>, node_dir: PathBuf) {
         let mut thaws = FuturesUnordered::new();
         loop {
-            let dir = self.node_dir.clone();
+            let dir = node_dir.clone();
             for record in self.env.blocking(move || FreezeRecord::abandoned(&dir)).await {
                 thaws.push(self.finish(Arc::new(record)));
             }
@@ -60,7 +51,7 @@ impl Thawer {
                 break;
             }
         }
-        self.failed().remove(&record.path);
+        self.failed.lock().remove(&record.path);
         let removed = Arc::clone(&record);
         if let Err(error) = self.env.blocking(move || removed.remove()).await {
             tracing::warn!(path = %record.path.display(), %error, "cannot remove the record of a freeze");
@@ -89,7 +80,7 @@ impl Thawer {
     fn report(&self, record: &FreezeRecord, cause: String) {
         let (domain, thaw) = (record.domain.clone(), Some(thaw_command(&record.domain)));
         let guest = FrozenGuest { domain, cause, record: record.path.display().to_string(), thaw };
-        if self.failed().insert(record.path.clone(), guest.clone()).is_none() {
+        if self.failed.lock().insert(record.path.clone(), guest.clone()).is_none() {
             tracing::warn!(guest = guest.domain, cause = guest.cause, "cannot thaw a guest; will retry");
         }
     }

@@ -39,7 +39,7 @@ impl Hypervisor for Domains {
             let read = move || LibvirtFiles::of_this_host().read(&firmware, is_active);
             let (files, unread) =
                 if with_files { OsRuntime::current().blocking(read).await } else { Default::default() };
-            let Disks { volumes, skipped } = Disks::of(volumes_in(&definition, status)?, volumes_in(&current, status)?);
+            let (volumes, skipped) = disks(volumes_in(&definition, status)?, volumes_in(&current, status)?);
             for GuestVolume { target, .. } in &volumes {
                 let lacks = |name| {
                     format!("disk {target} is useless without its backing image {name:?}, which is not backed up")
@@ -123,34 +123,23 @@ fn refusal(message: &str, thaw: &str) -> Option<String> {
     }
 }
 
-/// The disks of a guest.
-#[derive(Default)]
-struct Disks {
-    volumes: Vec<GuestVolume>,
-    skipped: Vec<String>,
-}
-
-impl Disks {
-    /// Combines the disks of the persistent definition with those that only the running guest has.
-    fn of(persistent: Vec<guests::GuestDisk>, mut current: Vec<guests::GuestDisk>) -> Self {
-        let id = |disk: &guests::GuestDisk| disk.volume.as_ref().map(|volume| volume.id);
-        current.retain(|disk| !persistent.iter().any(|other| other.target == disk.target && id(other) == id(disk)));
-        for disk in &mut current {
-            // A restore must not put it in the place of the persistent disk.
-            if persistent.iter().any(|other| other.target == disk.target) {
-                disk.target.push_str("-live");
-            }
+/// The volumes and the other disks of the persistent definition, and those that only the running guest has.
+fn disks(persistent: Vec<guests::GuestDisk>, mut current: Vec<guests::GuestDisk>) -> (Vec<GuestVolume>, Vec<String>) {
+    let id = |disk: &guests::GuestDisk| disk.volume.as_ref().map(|volume| volume.id);
+    current.retain(|disk| !persistent.iter().any(|other| other.target == disk.target && id(other) == id(disk)));
+    for disk in &mut current {
+        // A restore must not put it in the place of the persistent disk.
+        if persistent.iter().any(|other| other.target == disk.target) {
+            disk.target.push_str("-live");
         }
-        let mut disks = Self::default();
-        for disk in persistent.into_iter().chain(current) {
-            match disk.volume {
-                Some(volume) => {
-                    disks.volumes.push(GuestVolume { target: disk.target, name: volume.name, id: VolumeId(volume.id) })
-                }
-                None if disk.is_removable => {}
-                None => disks.skipped.push(disk.target),
-            }
-        }
-        disks
     }
+    let (mut volumes, mut skipped) = (Vec::new(), Vec::new());
+    for guests::GuestDisk { target, volume, is_removable, .. } in persistent.into_iter().chain(current) {
+        match volume {
+            Some(volume) => volumes.push(GuestVolume { target, name: volume.name, id: VolumeId(volume.id) }),
+            None if is_removable => {}
+            None => skipped.push(target),
+        }
+    }
+    (volumes, skipped)
 }

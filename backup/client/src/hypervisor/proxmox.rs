@@ -1,11 +1,12 @@
 //! The guests of Proxmox VE. The name of a guest is its number.
 
 use super::{Hypervisor, Pending, State};
-use crate::guest::{FIREWALL, Guest, GuestVolume, HostFile};
+use crate::guest::{FIREWALL, Guest, GuestVolume};
 use xsan_api::ClusterStatus;
-use xsan_backup::Platform;
+use xsan_backup::{GuestFile, Platform};
 use xsan_proxmox::guests::{Found, Host, Process, number, thaw_command};
 use xsan_types::VolumeId;
+use xsan_virt::guests::MisnamedDisk;
 
 /// The lock of a hibernated guest. It marks a state, and no operation.
 const HIBERNATED: &str = "suspended";
@@ -41,18 +42,13 @@ impl Hypervisor for Proxmox {
                     }
                     Some(Err(name)) => {
                         guest.skipped.push(target.clone());
-                        guest.misnamed.push(xsan_virt::guests::MisnamedDisk {
-                            target,
-                            name,
-                            is_missing: true,
-                            original: None,
-                        });
+                        guest.misnamed.push(MisnamedDisk { target, name, is_missing: true, original: None });
                     }
                     None => guest.skipped.push(target),
                 }
             }
             if with_files && let Some(rules) = self.0.firewall(number).await? {
-                guest.files.push(HostFile { name: FIREWALL.into(), size: rules.len() as u64, content: rules.into() });
+                guest.files.push(GuestFile { name: FIREWALL.into(), size: rules.len() as u64, content: rules.into() });
             }
             Ok(guest)
         })

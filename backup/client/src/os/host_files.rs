@@ -1,7 +1,7 @@
 //! The UEFI variables and the TPM state of libvirt's guests (docs/design/guest-backups.md#files-of-the-host). Every function blocks.
 
 use crate::definition::{Firmware, Location};
-use crate::guest::{HostFile, NVRAM, TPM_PREFIX};
+use crate::guest::{NVRAM, TPM_PREFIX};
 use crate::{Error, error};
 use rustix::fs::{Mode, OFlags};
 use std::fs::{self, DirBuilder, File};
@@ -48,7 +48,7 @@ fn read_once(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// `budget` has the bytes that the guest's files may still have.
-fn read_file(path: &Path, name: String, budget: &mut usize) -> io::Result<HostFile> {
+fn read_file(path: &Path, name: String, budget: &mut usize) -> io::Result<GuestFile> {
     let mut content = read_once(path)?;
     for _ in 1..READS_MAX {
         if std::mem::replace(&mut content, read_once(path)?) == content {
@@ -56,13 +56,13 @@ fn read_file(path: &Path, name: String, budget: &mut usize) -> io::Result<HostFi
             content.truncate(content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
             let too_large = || io::Error::other("the guest's files have more than 1.5 MiB of data");
             *budget = budget.checked_sub(content.len()).ok_or_else(too_large)?;
-            return Ok(HostFile { name, size, content });
+            return Ok(GuestFile { name, size, content });
         }
     }
     Err(io::Error::other("it keeps changing"))
 }
 
-fn read_tpm(dir: &Path, budget: &mut usize) -> io::Result<Vec<HostFile>> {
+fn read_tpm(dir: &Path, budget: &mut usize) -> io::Result<Vec<GuestFile>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -104,9 +104,9 @@ impl LibvirtFiles {
     }
 
     /// The files of a guest, and what could not be read. A guest that has never run has none.
-    pub(crate) fn read(&self, firmware: &Firmware, is_active: bool) -> (Vec<HostFile>, Vec<String>) {
+    pub(crate) fn read(&self, firmware: &Firmware, is_active: bool) -> (Vec<GuestFile>, Vec<String>) {
         let (mut files, mut unread, mut budget) = (Vec::new(), Vec::new(), CONTENT_BYTES_MAX);
-        let mut add = |part: &str, path: &Path, read: io::Result<Vec<HostFile>>| match read {
+        let mut add = |part: &str, path: &Path, read: io::Result<Vec<GuestFile>>| match read {
             Ok(read) => files.extend(read),
             Err(cause) if cause.kind() == io::ErrorKind::NotFound && !is_active => {}
             Err(cause) => unread.push(format!("{part} ({}: {cause})", path.display())),

@@ -6,7 +6,7 @@ use crate::jobs::{Progress, Verdict};
 use crate::replication::tight_pools;
 use crate::sources::mark_suspect;
 use crate::status::device_facts;
-use raft_meta::{Job, MetaState};
+use raft_meta::{Job, MetaState, Transaction};
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_api::command;
@@ -151,8 +151,10 @@ async fn copy(
 
 /// Makes the volume an ordinary one. The record of the source stays until its hold has ended.
 async fn finish(task: &Assignment, volume: VolumeId, total_bytes: u64) -> Result<(), ClusterError> {
-    let finished = task.update_with(|view, job, records, _| {
+    let finished = task.update(|view, job, batch| {
+        let mut records = Transaction::default();
         records.delete::<CopiedBy>(view, Some(volume), "");
+        batch.push(records);
         job.progress = Some(Progress { done_bytes: total_bytes, total_bytes, eta_seconds: None });
         let is_given_up = Source::of_job(view, &task.id).is_some_and(|source| source.is_given_up);
         job.verdict =
@@ -167,8 +169,10 @@ pub(super) async fn clean_up(task: &Assignment) -> Result<(), ClusterError> {
     {
         tracing::info!(job = task.id, error = error.message, "cannot end the hold of a backup; it expires in a week");
     }
-    let ended = task.update_with(|view, job, records, _| {
+    let ended = task.update(|view, job, batch| {
+        let mut records = Transaction::default();
         records.delete::<Source>(view, None, &task.id);
+        batch.push(records);
         task.end(job, Verdict::Canceled);
     });
     ended.await

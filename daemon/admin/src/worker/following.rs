@@ -36,8 +36,9 @@ fn verdict(view: &MetaState, work: &Work) -> Option<Verdict> {
             (is_wanted, is_wanted && view.devices_of(node).all(|device| !view.is_in_use(device.id)))
         }
         Work::RemoveDevice { device } => (is_leaving(view, device), !view.devices.contains_key(&device)),
-        Work::Backup { .. } | Work::Restore { .. } | Work::Fetch { .. } => (true, false),
-        Work::Scrub { .. } | Work::Scheduled { .. } => (true, false),
+        Work::Backup { .. } | Work::Restore { .. } | Work::Fetch { .. } | Work::Scrub { .. } | Work::Scheduled => {
+            return None;
+        }
     };
     if is_complete { Some(Verdict::Succeeded(None)) } else { (!is_wanted).then_some(Verdict::Canceled) }
 }

@@ -1,22 +1,24 @@
-//! The job runner: runs the requested and the scheduled jobs of this node, and takes over those of nodes that are down
-//! (docs/design/management.md#jobs).
+//! The job runner: keeps a task for each requested job, scheduled attempt, peer and replica of this node, and takes over the
+//! jobs of nodes that are down (docs/design/management.md#jobs).
 
 mod fetching;
 mod following;
 mod transfers;
 
+use crate::backup_schedules::scheduler;
 use crate::cluster::Cluster;
 use crate::commit::transact_batch;
 use crate::handler::Admin;
 use crate::jobs::{self, Job, Verdict, Work};
-use crate::{idempotency, job_status};
+use crate::{idempotency, job_status, replication};
 use futures::FutureExt;
-use raft_meta::{Batch, MetaError, MetaState, NodeState, Transaction};
+use raft_meta::{Batch, MetaError, MetaState, NodeState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use xsan_cluster::{ClusterError, duties};
+use xsan_scheduler::Scheduler;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
@@ -24,6 +26,14 @@ const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
 const TRANSFERS_MAX: usize = 2;
 /// Those that it runs for all tenants together.
 const TENANT_TRANSFERS_MAX: usize = 6;
+
+/// Identifies a task.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    Job(String, Duty),
+    Attempt(xsan_scheduler::Task),
+    Replication(xsan_replication::Task),
+}
 
 /// What this node has to do about a job. A task is replaced when that changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,8 +48,6 @@ fn duty(admin: &Admin, view: &MetaState, job: &Job) -> Option<Duty> {
     match admin.cluster.own_node().filter(|own| job.node != Some(*own)) {
         _ if job.ended_millis.is_some() => None,
         None => Some(if job.verdict.is_none() { Duty::Run } else { Duty::CleanUp }),
-        // Its schedule creates the next job, after a delay in case that this one has crashed its node.
-        Some(_) if matches!(job.work, Work::Scheduled { .. }) => None,
         Some(own) => {
             let is_able = !view.is_witness(own) && view.node(own).is_some_and(|node| node.state != NodeState::Down);
             (is_abandoned && is_able).then_some(Duty::TakeOver)
@@ -50,11 +58,11 @@ fn duty(admin: &Admin, view: &MetaState, job: &Job) -> Option<Duty> {
 /// Runs until it is aborted or the metadata shuts down.
 pub async fn run(admin: Admin) {
     let cluster = &*admin.cluster;
-    let (mut slots, mut active) = (BTreeMap::new(), Vec::new());
+    let (mut slots, mut active, mut replicas) = (BTreeMap::new(), Vec::new(), xsan_replication::Tasks::default());
     let of_tenants = Arc::new(Semaphore::new(TENANT_TRANSFERS_MAX));
     let duties = || {
         let view = cluster.view();
-        let jobs: Vec<(String, Job)> = jobs::active(&view).collect();
+        let jobs: Vec<(String, Job)> = jobs::running(&view).map(|(id, job)| (id.to_owned(), job)).collect();
         let before: Vec<String> = std::mem::replace(&mut active, jobs.iter().map(|(id, _)| id.clone()).collect());
         let failures = before.iter().filter_map(|id| job_status::failure_event(&view, id));
         cluster.events().add(cluster.env().wall_millis(), failures.collect());
@@ -63,15 +71,29 @@ pub async fn run(admin: Admin) {
             let slots = slots.entry(job.tenant.clone()).or_insert_with(|| Arc::new(Semaphore::new(TRANSFERS_MAX)));
             let slots = [&*slots].into_iter().chain(job.tenant.as_ref().map(|_| &of_tenants)).cloned().collect();
             let assignment = Assignment { admin: admin.clone(), id: id.clone(), job, duty, slots };
-            Some(((id, duty), assignment.complete().boxed()))
+            Some((Key::Job(id, duty), assignment.complete().boxed()))
         };
-        jobs.into_iter().filter_map(assign).collect()
+        let mut tasks = Vec::from_iter(jobs.into_iter().filter_map(assign));
+        for task in scheduler(&admin).map_or_default(Scheduler::tasks) {
+            tasks.push((Key::Attempt(task), attempt(admin.clone(), task).boxed()));
+        }
+        if let Ok(site) = replication::site(&admin) {
+            let start = |task: &xsan_replication::Task| task.clone().run(site.clone()).boxed();
+            tasks.extend(replicas.of(site).iter().map(|task| (Key::Replication(task.clone()), start(task))));
+        }
+        tasks
     };
     tokio::select! {
         biased;
         () = duties::follow(cluster.env(), cluster.changes(), duties) => {}
         () = expire(cluster) => {}
-        () = crate::replication::protect_space(cluster) => {}
+        () = replication::protect_space(cluster) => {}
+    }
+}
+
+async fn attempt(admin: Admin, task: xsan_scheduler::Task) {
+    if let Ok(scheduler) = scheduler(&admin) {
+        Box::pin(scheduler.run(task)).await;
     }
 }
 
@@ -116,10 +138,6 @@ impl Assignment {
         let (own, is_transfer) = (self.admin.cluster.own_node(), self.job.work.repository().is_some());
         match (self.duty, &self.job.work) {
             (Duty::TakeOver, _) => self.update(|_, job, _| job.node = own).await,
-            (_, &Work::Scheduled { schedule, attempt }) => match self.admin.cluster.scheduler() {
-                Some(scheduler) => scheduler.run_attempt(schedule, attempt).await,
-                None => Ok(()),
-            },
             (Duty::Run, Work::Fetch { .. }) => fetching::run(self).await,
             (Duty::CleanUp, Work::Fetch { .. }) => fetching::clean_up(self).await,
             (Duty::Run, _) if is_transfer => transfers::run(self).await,
@@ -131,18 +149,10 @@ impl Assignment {
 
     /// Changes the job, together with other commands, if this node still has the duty.
     async fn update(&self, change: impl Fn(&MetaState, &mut Job, &mut Batch)) -> Result<(), ClusterError> {
-        self.update_with(|view, job, _, batch| change(view, job, batch)).await
-    }
-
-    /// The same together with other records.
-    async fn update_with(
-        &self,
-        change: impl Fn(&MetaState, &mut Job, &mut Transaction, &mut Batch),
-    ) -> Result<(), ClusterError> {
         let updated = transact_batch(&*self.admin.cluster, |view, records, batch| {
             let job = jobs::find(view, &self.id).filter(|job| duty(&self.admin, view, job) == Some(self.duty));
             let mut job = job.ok_or(MetaError::Outdated)?;
-            change(view, &mut job, records, batch);
+            change(view, &mut job, batch);
             job.put(view, records, &self.id);
             Ok(())
         });

@@ -6,14 +6,13 @@ use crate::commit::Conditions;
 use crate::jobs::{self, Progress, Verdict, Work, restore_target};
 use crate::repositories::snapshot_prefix;
 use crate::snapshots::{self, Wanted, Which};
-use raft_meta::{IncompleteCommand, Volume};
+use raft_meta::{IncompleteCommand, MetaState, Volume};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
 use xsan_api::ApiError;
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::node_name;
-use xsan_scheduler::{NamedRepository, OnProgress};
+use xsan_scheduler::{Meter, NamedRepository};
 use xsan_types::{ErrorKind, VolumeId};
 
 /// Starts of a job, including those after a crash, which the job itself may have caused.
@@ -23,6 +22,11 @@ const REPORT_EVERY: Duration = Duration::from_secs(2);
 
 fn gone(what: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("another request has deleted or changed the {what} of this job"), "")
+}
+
+/// The volume of a restore, unless the user has deleted it. It stays in the trash then.
+fn live_target<'a>(view: &'a MetaState, task: &Assignment, token: u64) -> Option<&'a Volume> {
+    restore_target(view, &task.id, token).filter(|volume| !view.is_trashed(volume.id))
 }
 
 pub(super) async fn run(task: &Assignment) -> Result<(), ClusterError> {
@@ -50,21 +54,19 @@ async fn attempt(task: &Assignment) -> Result<(), ClusterError> {
     }
     task.update(|_, job, _| (job.attempts, job.waits_for) = (job.attempts + 1, None)).await?;
     let attempts = jobs::find(&cluster.view(), &task.id).map_or(0, |job| job.attempts);
-    let (sender, progress) = watch::channel((0, 0));
-    let on_progress: OnProgress = Arc::new(move |done, total| sender.send_modify(|it| *it = (done, total)));
+    let meter = Meter::new(cluster.env());
     let result = match attempts > ATTEMPTS_MAX {
         true => Err(ApiError::new(ErrorKind::Unavailable, "the job was interrupted too often", "see `xsan health`")),
         false => tokio::select! {
             biased;
-            result = Box::pin(transfer(task, on_progress)) => result,
-            never = report(task, &progress) => never,
+            result = Box::pin(transfer(task, &meter)) => result,
+            never = report(task, &meter) => never,
         },
     };
     drop(slot);
-    let total_bytes = progress.borrow().1;
     match result {
         Ok(backup) => {
-            while succeed(task, backup.clone(), total_bytes).await.is_err() {
+            while succeed(task, backup.clone(), meter.read().0.total).await.is_err() {
                 cluster.env().sleep(super::RETRY_AFTER).await;
             }
             Ok(())
@@ -91,7 +93,7 @@ async fn succeed(task: &Assignment, backup: Option<String>, total_bytes: u64) ->
     let ended = task.update(|view, job, batch| {
         let mut result = backup.clone();
         if let Work::Restore { token, .. } = job.work {
-            let Some(volume) = restore_target(view, &task.id, token).filter(|it| !view.is_trashed(it.id)) else {
+            let Some(volume) = live_target(view, task, token) else {
                 return task.end(job, Verdict::failed(gone("volume")));
             };
             batch.push(IncompleteCommand::Clear { volume: volume.id, token });
@@ -103,14 +105,14 @@ async fn succeed(task: &Assignment, backup: Option<String>, total_bytes: u64) ->
     ended.await
 }
 
-async fn report(task: &Assignment, progress: &watch::Receiver<(u64, u64)>) -> ! {
-    let env = task.admin.cluster.env();
-    let (began, mut last) = (env.now(), None);
+async fn report(task: &Assignment, meter: &Meter) -> ! {
+    let mut last = None;
     loop {
-        env.sleep(REPORT_EVERY).await;
-        let (done_bytes, total_bytes) = *progress.borrow();
+        task.admin.cluster.env().sleep(REPORT_EVERY).await;
+        let (progress, elapsed) = meter.read();
+        let (done_bytes, total_bytes) = (progress.done, progress.total);
         let has_advanced = last.is_none_or(|last: Progress| last.done_bytes != done_bytes);
-        let rate = done_bytes / env.now().since(began).as_secs().max(1);
+        let rate = done_bytes / elapsed.as_secs().max(1);
         let eta_seconds = total_bytes.saturating_sub(done_bytes).checked_div(rate).filter(|_| has_advanced);
         let now = (total_bytes > 0).then_some(Progress { done_bytes, total_bytes, eta_seconds });
         if now != last && task.update(|_, job, _| job.progress = now).await.is_ok() {
@@ -120,7 +122,7 @@ async fn report(task: &Assignment, progress: &watch::Receiver<(u64, u64)>) -> ! 
 }
 
 /// Returns the ID of a new backup.
-async fn transfer(task: &Assignment, on_progress: OnProgress) -> Result<Option<String>, ApiError> {
+async fn transfer(task: &Assignment, meter: &Arc<Meter>) -> Result<Option<String>, ApiError> {
     let cluster = &*task.admin.cluster;
     let named = NamedRepository::find(&cluster.view(), task.job.work.repository().unwrap_or_default())?;
     let repository = scheduler(&task.admin)?.open(&named).await?;
@@ -129,10 +131,10 @@ async fn transfer(task: &Assignment, on_progress: OnProgress) -> Result<Option<S
         volume.filter(|it| !view.is_trashed(it.id)).map(|it| it.name.to_string()).ok_or_else(|| gone("volume"))
     };
     match &task.job.work {
-        Work::Restore { backup, token, .. } => repository
-            .restore(backup, (name_of(restore_target(&view, &task.id, *token))?, *token), on_progress)
-            .await
-            .map(|()| None),
+        Work::Restore { backup, token, .. } => {
+            let name = name_of(restore_target(&view, &task.id, *token))?;
+            repository.restore(backup.clone(), name, *token, meter.begin()).await.map(|()| None)
+        }
         Work::Backup { volume, snapshot, root, .. } => {
             let names = [name_of(view.volume(*volume))?];
             if root.is_none() && view.snapshot_named(*volume, snapshot).is_none() {
@@ -150,7 +152,7 @@ async fn transfer(task: &Assignment, on_progress: OnProgress) -> Result<Option<S
                     info.name == *snapshot && root.is_none_or(|root| info.id == format!("{volume}@{root}"))
                 })
                 .ok_or_else(|| gone("snapshot"))?;
-            let backup = repository.back_up(infos.remove(position), on_progress).await?;
+            let backup = repository.back_up(infos.remove(position), meter.begin()).await?;
             // This snapshot replaces the older ones as the base of the next backup, which deletes those that remain.
             for older in &infos[..position] {
                 if root.is_none()
@@ -182,17 +184,10 @@ pub(super) async fn clean_up(task: &Assignment) -> Result<(), ClusterError> {
     let cluster = &*task.admin.cluster;
     match &task.job.work {
         Work::Backup { volume, snapshot, root: None, .. } => delete_snapshot(task, *volume, snapshot).await?,
-        // A volume that the user has deleted stays in the trash.
-        &Work::Restore { token, .. }
-            if restore_target(&cluster.view(), &task.id, token).is_some_and(|it| !cluster.view().is_trashed(it.id)) =>
-        {
+        &Work::Restore { token, .. } if live_target(&cluster.view(), task, token).is_some() => {
             // The mark is checked by the same command: an operator may have accepted the partial volume meanwhile.
             let discarded = task.update(|view, _, batch| {
-                let Some(volume) =
-                    restore_target(view, &task.id, token).map(|it| it.id).filter(|id| !view.is_trashed(*id))
-                else {
-                    return;
-                };
+                let Some(&Volume { id: volume, .. }) = live_target(view, task, token) else { return };
                 let mark = raft_meta::Incomplete { token, operation: "restore".to_owned() };
                 let now_millis = cluster.time().millis;
                 batch.push(IncompleteCommand::Mark { volume, mark, replaces: Some(token) });

@@ -3,7 +3,6 @@
 
 pub mod guests;
 pub mod plain;
-pub mod retention;
 pub mod settings;
 pub mod snapshots;
 pub mod status;
@@ -11,7 +10,9 @@ pub mod status;
 mod tests;
 pub mod verification;
 
-use raft_meta::{BackupAttempt, BackupCommand, BackupFailure, BackupSchedule, MetaState, NodeState, Volume};
+use raft_meta::{
+    BackupAttempt, BackupCommand, BackupFailure, BackupSchedule, Command, MetaState, Name, NodeState, Volume,
+};
 use std::time::Duration;
 use xsan_cluster::backup_tasks::AllGuests;
 use xsan_cluster::clock::FUTURE_MILLIS_MAX;
@@ -43,6 +44,11 @@ impl NoNode {
             Self::Busy => "its nodes are busy with other backups",
         }
     }
+}
+
+/// The label that a schedule's backups start with. It includes the ID, so a later schedule of the same name does not prune them.
+pub fn series(name: &Name, schedule: &BackupSchedule) -> String {
+    format!("{name}-{:08x}", schedule.id)
 }
 
 /// Why a volume cannot be backed up.
@@ -81,16 +87,11 @@ fn start_millis(view: &MetaState, schedule: &BackupSchedule, now_millis: u64) ->
     }
     let is_requested = schedule.requested > schedule.success.map_or(0, |success| success.attempt.number);
     let due = if is_requested { now_millis } else { due_millis(view, schedule, now_millis) };
-    let Some(last) = schedule.success else { return due.max(failure_retry_millis(schedule, now_millis)) };
     // An attempt that has stored some guests is a success, and the others are retried before the next run is due.
     let every = schedule.settings.rule.every_seconds;
-    let of_guests = AllGuests::of(view, schedule.id).and_then(|all| all.retry);
-    let of_guests = of_guests.map(|count| retry_millis(last.attempt, last.seconds, count, every, now_millis));
-    due.min(of_guests.unwrap_or(due)).max(failure_retry_millis(schedule, now_millis))
-}
-
-fn failure_retry_millis(schedule: &BackupSchedule, now_millis: u64) -> u64 {
-    after_failure(schedule.failure.as_ref(), schedule.settings.rule.every_seconds, now_millis)
+    let of_guests = AllGuests::of(view, schedule.id).and_then(|all| all.retry).zip(schedule.success);
+    let of_guests = of_guests.map(|(count, last)| retry_millis(last.attempt, last.seconds, count, every, now_millis));
+    due.min(of_guests.unwrap_or(due)).max(after_failure(schedule.failure.as_ref(), every, now_millis))
 }
 
 /// The earliest start after a failure; 0 if there is none.
@@ -118,11 +119,6 @@ fn overdue_seconds(due_millis: u64, every_seconds: u32, now_millis: u64) -> Opti
 pub fn has_work(view: &MetaState, schedule: &BackupSchedule) -> bool {
     let is_usable = |volume: &VolumeId| skip_reason(view, *volume).is_none();
     schedule.settings.volumes.iter().any(is_usable) || AllGuests::of(view, schedule.id).is_some()
-}
-
-/// The seconds since a late backup was due; `None` if it is not late.
-fn late_seconds(view: &MetaState, schedule: &BackupSchedule, now_millis: u64) -> Option<u64> {
-    overdue_seconds(due_millis(view, schedule, now_millis), schedule.settings.rule.every_seconds, now_millis)
 }
 
 fn is_live(view: &MetaState, attempt: &BackupAttempt) -> bool {
@@ -160,9 +156,10 @@ fn choose_node(view: &MetaState, schedule: &BackupSchedule, one_process: bool) -
 
 /// The leader's next step.
 #[derive(Debug, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "only one exists at a time")]
 pub enum Step {
     /// Propose this command, then decide again.
-    Propose(BackupCommand),
+    Propose(Command),
     /// Decide again when the metadata changes, or after this time.
     Wait(Option<Duration>),
 }
@@ -174,7 +171,9 @@ pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
     if let Some((id, attempt)) = lost.filter_map(|it| Some((it.id, it.running?))).next() {
         let seconds = u32::try_from(now_millis.saturating_sub(attempt.started_millis) / 1000).unwrap_or(u32::MAX);
         let error = Some("the node went down during the backup".to_owned());
-        return Step::Propose(BackupCommand::Finish { id, number: attempt.number, seconds, sent_bytes: None, error });
+        return Step::Propose(
+            BackupCommand::Finish { id, number: attempt.number, seconds, sent_bytes: None, error }.into(),
+        );
     }
     let is_idle = |it: &&BackupSchedule| it.running.is_none() && has_work(view, it);
     let mut idle: Vec<&BackupSchedule> = view.backup_schedules.values().filter(is_idle).collect();
@@ -190,8 +189,8 @@ pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
         } else if let Ok(node) = choose_node(view, schedule, one_process) {
             let number = schedule.attempts.saturating_add(1);
             let attempt = BackupAttempt { number, node, started_millis: now_millis };
-            return Step::Propose(BackupCommand::Start { id: schedule.id, attempt });
+            return Step::Propose(BackupCommand::Start { id: schedule.id, attempt }.into());
         }
     }
-    Step::Wait(wait.map(Duration::from_millis))
+    verification::next_step(view, now_millis, one_process, wait)
 }

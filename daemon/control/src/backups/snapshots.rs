@@ -2,6 +2,7 @@
 
 use raft_meta::{BackupSchedule, Command, MetaState, Name, Snapshot, Volume};
 use std::collections::BTreeSet;
+use std::ops::RangeBounds;
 use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_cluster::changes::Cursor;
 use xsan_types::VolumeId;
@@ -49,27 +50,17 @@ pub fn volumes_with<'a>(view: &'a MetaState, schedule: &BackupSchedule, number: 
         .collect()
 }
 
-/// Deletes the snapshots that are older than those of attempt `stored`, which are the next base.
-pub fn superseded(view: &MetaState, schedule: &BackupSchedule, stored: u64, now_millis: u64) -> Vec<Command> {
-    delete_where(view, schedule, stored, now_millis, |number| number < stored)
-}
-
-/// Deletes the snapshots of one attempt.
-pub fn of_attempt(view: &MetaState, schedule: &BackupSchedule, number: u64, now_millis: u64) -> Vec<Command> {
-    delete_where(view, schedule, number, now_millis, |other| other == number)
-}
-
-/// Deletes the snapshots whose numbers pass `test`, of the volumes that have the snapshot of attempt `number`.
-fn delete_where(
+/// Deletes the snapshots of the attempts `deleted`, of the volumes that have the snapshot of attempt `number`.
+pub fn deletions(
     view: &MetaState,
     schedule: &BackupSchedule,
     number: u64,
+    deleted: impl RangeBounds<u64>,
     now_millis: u64,
-    test: impl Fn(u64) -> bool,
 ) -> Vec<Command> {
     let mut commands = Vec::new();
     for volume in volumes_with(view, schedule, number) {
-        let own = of_volume(view, volume.id).filter(|(id, number, _)| *id == schedule.id && test(*number));
+        let own = of_volume(view, volume.id).filter(|(id, number, _)| *id == schedule.id && deleted.contains(number));
         commands.extend(own.filter_map(|(.., snapshot)| delete(view, volume.id, snapshot, now_millis)));
     }
     commands

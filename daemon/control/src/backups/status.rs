@@ -1,8 +1,10 @@
 //! What users see of backup schedules: their status, jobs, health problems and events.
 
-use super::{NoNode, choose_node, has_work, late_seconds, live_attempt, retention, skip_reason, start_millis};
+use super::{
+    NoNode, choose_node, due_millis, has_work, live_attempt, overdue_seconds, series, skip_reason, start_millis,
+};
 use super::{guests, verification};
-use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Name};
+use raft_meta::{BackupAttempt, BackupFailure, BackupSchedule, MetaState, Name};
 use xsan_api::text::{in_words, time_of};
 use xsan_api::{
     BackupRun, BackupScheduleInfo, CommandLine, HealthCode, JobStatus, ObjectKind, Problem, Severity, SkippedVolume,
@@ -19,6 +21,10 @@ const NODES_REMOVED: &str = "all of its nodes were removed";
 pub(super) fn run(view: &MetaState, attempt: BackupAttempt) -> BackupRun {
     let BackupAttempt { number, node, started_millis } = attempt;
     BackupRun { attempt: number, node: node_name(view, node), started_millis, ..BackupRun::default() }
+}
+
+pub(super) fn failed_run(view: &MetaState, failure: &BackupFailure) -> BackupRun {
+    BackupRun { seconds: Some(failure.seconds), error: Some(failure.message.clone()), ..run(view, failure.attempt) }
 }
 
 /// Whether all nodes that may run a schedule were removed.
@@ -52,9 +58,10 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
     let waits_for = next_millis.and_then(|next| {
         choose_node(view, schedule, false).err().filter(|reason| next <= now_millis || *reason == NoNode::Offline)
     });
+    let late_seconds = overdue_seconds(due_millis(view, schedule, now_millis), settings.rule.every_seconds, now_millis);
     BackupScheduleInfo {
         name: name.to_string(),
-        label: retention::series(name, schedule),
+        label: series(name, schedule),
         skipped: skipped.collect(),
         place: settings.place.clone(),
         key_file: settings.key_file.clone(),
@@ -70,18 +77,14 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         freeze: guest.as_ref().map(|guest| guest.freeze).or(all_guests.as_ref().map(|all| all.freeze)),
         guest: guest.map(|guest| guest.domain),
         waits_for: no_node.then_some(NODES_REMOVED).or(waits_for.map(NoNode::in_text)).map(str::to_owned),
-        late_seconds: late_seconds(view, schedule, now_millis).filter(|_| has_work),
+        late_seconds: late_seconds.filter(|_| has_work),
         running: running.map(|attempt| run(view, attempt)),
         last_success: schedule.success.map(|it| BackupRun {
             seconds: Some(it.seconds),
             sent_bytes: Some(it.sent_bytes),
             ..run(view, it.attempt)
         }),
-        last_failure: schedule.failure.as_ref().map(|it| BackupRun {
-            seconds: Some(it.seconds),
-            error: Some(it.message.clone()),
-            ..run(view, it.attempt)
-        }),
+        last_failure: schedule.failure.as_ref().map(|failure| failed_run(view, failure)),
         failures: schedule.failure.as_ref().map_or(0, |failure| failure.count),
         all_guests: all_guests.is_some(),
         excluded_guests: all_guests.into_iter().flat_map(|all| all.excluded).collect(),

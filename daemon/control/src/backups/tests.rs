@@ -40,7 +40,8 @@ impl World {
 
     /// Starts the next attempt, if one is due.
     fn start(&mut self, now_millis: u64) -> Option<(u32, NodeId)> {
-        let Step::Propose(command @ BackupCommand::Start { id, attempt }) = next_step(&self.0, now_millis, false)
+        let Step::Propose(command @ Command::Backup(BackupCommand::Start { id, attempt })) =
+            next_step(&self.0, now_millis, false)
         else {
             return None;
         };
@@ -99,7 +100,7 @@ fn a_verification_is_due_after_its_interval_resumes_on_another_node_and_delays_n
     Verification::set(&world.0, &mut records, 1, set.unwrap().as_ref());
     world.apply(records);
     let step = |world: &mut World, now| {
-        while let verification::Step::Propose(records) = verification::next_step(&world.0, now, false) {
+        while let Step::Propose(records) = verification::next_step(&world.0, now, false, None) {
             world.apply(records);
         }
         Verification::of(&world.0, 1).unwrap()

@@ -1,8 +1,8 @@
 //! The regular verification of a schedule's backups (docs/design/guest-backups.md#verification): its settings, when and where it
 //! runs, and what users see of it.
 
-use super::status::{run, transfer};
-use super::{WAKE_MILLIS, after_failure, is_live, live_attempt, overdue_seconds, usable_nodes};
+use super::status::{failed_run, run, transfer};
+use super::{Step, WAKE_MILLIS, after_failure, is_live, live_attempt, overdue_seconds, usable_nodes};
 use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Transaction};
 use std::time::Duration;
 use xsan_api::text::{counted, in_words, time_of};
@@ -11,7 +11,7 @@ use xsan_api::{
     VerifyDepth, command,
 };
 use xsan_cluster::ClusterError;
-use xsan_cluster::backup_tasks::{Pass, Verdict, Verification};
+use xsan_cluster::backup_tasks::{Pass, Verification};
 use xsan_cluster::clock::FUTURE_MILLIS_MAX;
 use xsan_cluster::report::Facts;
 use xsan_types::{NodeId, VolumeId};
@@ -47,17 +47,7 @@ pub fn merge(
 }
 
 fn new(every_seconds: u32, now_millis: u64) -> Verification {
-    Verification {
-        every_seconds,
-        depth: VerifyDepth::default(),
-        since_millis: now_millis,
-        attempts: 0,
-        is_requested: false,
-        running: None,
-        pass: None,
-        result: None,
-        failure: None,
-    }
+    Verification { every_seconds, since_millis: now_millis, ..Verification::default() }
 }
 
 /// The same settings, for another repository.
@@ -104,23 +94,14 @@ fn choose_node(
     usable_nodes(view, schedule).into_iter().filter(is_free).min_by_key(|node| (Some(*node) == failed, backups(*node)))
 }
 
-/// The leader's next step.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Propose this change, then decide again.
-    Propose(Transaction),
-    /// Decide again when the metadata changes, or after this time.
-    Wait(Option<Duration>),
-}
-
-/// Decides the leader's next step. With `one_process`, all nodes share a daemon.
-pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
+/// The leader's next step if no backup is due. One is due in `wait` milliseconds.
+pub(super) fn next_step(view: &MetaState, now_millis: u64, one_process: bool, mut wait: Option<u64>) -> Step {
     let propose = |schedule: &BackupSchedule, verification: &Verification| {
         let mut records = Transaction::default();
         Verification::set(view, &mut records, schedule.id, Some(verification));
-        Step::Propose(records)
+        Step::Propose(records.into())
     };
-    let (mut all, mut wait) = (Vec::from_iter(all(view)), None);
+    let mut all = Vec::from_iter(all(view));
     // The one that has been due for the longest time goes first.
     all.sort_by_key(|(_, verification)| due_millis(verification, now_millis));
     for (schedule, mut verification) in all {
@@ -145,25 +126,14 @@ pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
 pub(super) fn info(view: &MetaState, schedule: &BackupSchedule, now_millis: u64) -> Option<VerificationInfo> {
     let verification = Verification::of(view, schedule.id)?;
     let late = overdue_seconds(due_millis(&verification, now_millis), verification.every_seconds, now_millis);
-    let result = |Verdict { attempt, started_millis, depth, backups, damaged }| VerificationResult {
-        attempt,
-        started_millis,
-        depth,
-        backups,
-        damaged,
-    };
     Some(VerificationInfo {
         every_seconds: verification.every_seconds,
         depth: verification.depth,
         next_millis: start_millis(schedule, &verification, now_millis),
         late_seconds: late.filter(|_| schedule.success.is_some()),
         running: verification.running.filter(|attempt| is_live(view, attempt)).map(|attempt| run(view, attempt)),
-        last_result: verification.result.map(result),
-        last_failure: verification.failure.map(|it| BackupRun {
-            seconds: Some(it.seconds),
-            error: Some(it.message),
-            ..run(view, it.attempt)
-        }),
+        last_result: verification.result,
+        last_failure: verification.failure.map(|failure| failed_run(view, &failure)),
     })
 }
 

@@ -72,7 +72,7 @@ impl Selected {
     }
 
     pub(super) async fn of_guest(site: &Site, name: &str, known: &[VolumeId]) -> Result<Self> {
-        let guest = site.scheduler.locate_guest(name, known).await?;
+        let guest = site.scheduler.locate_guest(name, known).await?.guest;
         if guest.definition.len() > DEFINITION_BYTES_MAX {
             return invalid(
                 format!("the definition of guest {name} exceeds {DEFINITION_BYTES_MAX} bytes"),

@@ -6,17 +6,20 @@ use super::sources::{self, Archive};
 use raft_meta::{BackupSchedule, MetaState};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_admin::Cluster;
 use xsan_admin::status::cluster_status;
 use xsan_api::{ApiError, BackupScheduleSet, Done, HealthCode, SetBackupSchedule, VerifyDepth};
+use xsan_backup::{Backup, BackupId, Consistency, List, OnProgress, Progress};
+use xsan_backup_client::{Guest, Location};
 use xsan_cluster::backup_tasks::Verification;
-use xsan_control::backups::retention::{Retention, Stored};
 use xsan_control::backups::snapshots;
+use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
-use xsan_objects::{Listed, Objects, StoreError};
-use xsan_scheduler::{Destination, OnProgress, Pending, Repository, Runner, Snapshots, Verified};
+use xsan_objects::{Listed, Objects, Place, StoreError};
+use xsan_scheduler::{Damage, Destination, Pending, Repository, Retention, Runner, Snapshots, Verified};
 use xsan_types::{ErrorKind, VolumeId};
 
 const SHARED: &str = "/nas";
@@ -31,7 +34,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(3);
 struct Contents {
     probes: BTreeMap<String, Vec<u8>>,
     has_repository: bool,
-    backups: Vec<Stored>,
+    backups: Vec<Backup>,
     hangs: bool,
 }
 
@@ -39,32 +42,26 @@ struct Contents {
 #[derive(Default)]
 pub(super) struct Share(Mutex<Contents>);
 
-impl Share {
-    fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 fn ready<T: Send + 'static>(value: T) -> BoxFuture<'static, Result<T, StoreError>> {
     Box::pin(std::future::ready(Ok(value)))
 }
 
 impl Objects for Share {
     fn put(&self, name: String, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
-        self.contents().probes.insert(name, bytes);
+        self.0.lock().probes.insert(name, bytes);
         ready(())
     }
     fn create(&self, _: String, _: Vec<u8>) -> BoxFuture<'_, Result<bool, StoreError>> {
         unreachable!("probes are written with `put`")
     }
     fn get(&self, name: String, _: Option<Range<u64>>, _: u64) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
-        ready(self.contents().probes.get(&name).cloned())
+        ready(self.0.lock().probes.get(&name).cloned())
     }
     fn list(&self, _: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
-        unreachable!("probes are not listed")
+        ready(Vec::new())
     }
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
-        self.contents().probes.retain(|name, _| !names.contains(name));
+        self.0.lock().probes.retain(|name, _| !names.contains(name));
         ready(())
     }
 }
@@ -85,21 +82,25 @@ pub(super) fn start(daemon: &Daemon, fleet: &Fleet) {
 }
 
 impl Runner for Mounts {
-    fn objects<'a>(&'a self, destination: &'a Destination) -> Pending<'a, Arc<dyn Objects>> {
-        let share = Arc::clone(if destination.place == SHARED { &self.shared } else { &self.local });
-        Box::pin(async { Ok(share as Arc<dyn Objects>) })
+    fn connect<'a>(&'a self, Destination { place, .. }: &'a Destination) -> Pending<'a, Location> {
+        let (env, share) = (&self.daemon.env, Arc::clone(if place == SHARED { &self.shared } else { &self.local }));
+        Box::pin(std::future::ready(Ok(match place.as_str() {
+            sources::PLACE => self.archive.location(env),
+            _ => Location::with_objects(env.clone(), Place::Directory(place.into()), share, None),
+        })))
+    }
+
+    fn admin_socket(&self) -> Option<&Path> {
+        None
     }
 
     fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>> {
         Box::pin(async move {
-            if destination.place == sources::PLACE {
-                return self.archive.open(&self.daemon.env).await;
-            }
             assert_eq!(destination.place, SHARED, "a repository is opened in a directory that is not shared");
-            while self.shared.contents().hangs {
+            while self.shared.0.lock().hangs {
                 self.daemon.env.sleep(LOOK_EVERY).await;
             }
-            let mut contents = self.shared.contents();
+            let mut contents = self.shared.0.lock();
             contents.has_repository |= may_create;
             assert!(contents.has_repository, "nobody has created the repository");
             Ok(Box::new(self.clone()) as Box<dyn Repository>)
@@ -118,7 +119,7 @@ impl Repository for Mounts {
         SHARED.into()
     }
 
-    fn store<'a>(&'a self, group: &'a Snapshots, on_progress: OnProgress) -> Pending<'a, u64> {
+    fn store(&self, group: Snapshots, on_progress: OnProgress) -> Pending<'_, u64> {
         Box::pin(async move {
             let (Daemon { env, host, .. }, before) = (&self.daemon, self.daemon.host.view());
             let gone = || ApiError::new(ErrorKind::NotFound, "the snapshot is gone", "");
@@ -136,30 +137,29 @@ impl Repository for Mounts {
                     return Err(gone());
                 };
                 let (label, made_at) = (Some(group.label.clone()), snapshot.created_millis);
-                let backups = &mut self.shared.contents().backups;
+                let backups = &mut self.shared.0.lock().backups;
                 if !backups.iter().any(|backup| (backup.volume, &backup.label) == (volume, &label)) {
-                    backups.push(Stored { id: env.random_u128(), volume, label, made_at, is_intact: true });
+                    let (id, cluster) = (BackupId(env.random_u128()), view.cluster);
+                    backups.push(Backup { id, cluster, volume, label, made_at, ..Backup::default() });
                 }
-                on_progress(done, group.volumes.len() as u64);
+                on_progress(Progress { done, total: group.volumes.len() as u64 });
             }
             Ok(0)
         })
     }
 
-    fn damage<'a>(&'a self, _: &'a str) -> Pending<'a, Option<xsan_scheduler::Damage>> {
+    fn add_guest(&self, _: String, _: Guest, _: Consistency) -> Pending<'_, ()> {
+        unreachable!("a simulated host has no guests")
+    }
+
+    fn damage(&self, _: String) -> Pending<'_, Option<Damage>> {
         Box::pin(async { Ok(None) })
     }
 
-    fn verify<'a>(
-        &'a self,
-        _: &'a str,
-        first: VolumeId,
-        _: VerifyDepth,
-        _: OnProgress,
-    ) -> Pending<'a, Option<Verified>> {
+    fn verify(&self, _: String, first: VolumeId, _: VerifyDepth, _: OnProgress) -> Pending<'_, Option<Verified>> {
         Box::pin(async move {
             self.daemon.env.sleep(TRANSFER).await;
-            let volumes = Vec::from_iter(self.shared.contents().backups.iter().map(|backup| backup.volume));
+            let volumes = Vec::from_iter(self.shared.0.lock().backups.iter().map(|backup| backup.volume));
             Ok(volumes
                 .into_iter()
                 .filter(|volume| *volume >= first)
@@ -168,16 +168,17 @@ impl Repository for Mounts {
         })
     }
 
-    fn count_damaged<'a>(&'a self, _: &'a str) -> Pending<'a, u64> {
+    fn count_damaged(&self, _: String) -> Pending<'_, u64> {
         Box::pin(async { Ok(0) })
     }
 
-    fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool> {
+    fn prune(&self, retention: Retention) -> Pending<'_, bool> {
         Box::pin(async move {
-            let outdated = retention.outdated(&self.shared.contents().backups);
+            let backups = self.shared.0.lock().backups.clone();
+            let outdated = retention.outdated(&List { backups, ..List::default() }, &[]);
             // Another attempt may start meanwhile.
             self.daemon.env.sleep(LOOK_EVERY).await;
-            let backups = &mut self.shared.contents().backups;
+            let backups = &mut self.shared.0.lock().backups;
             for backup in backups.extract_if(.., |backup| outdated.contains(&backup.id)).collect::<Vec<_>>() {
                 assert!(backups.iter().any(|other| other.volume == backup.volume), "the last backup was deleted");
             }
@@ -251,16 +252,16 @@ pub(super) async fn check(fleet: &Fleet) {
     fleet.cables.cut(&machine.expect("a host runs the backup").address());
     next_success(fleet, "no other host takes the backup over").await;
     fleet.cables.mend();
-    share.contents().hangs = true;
+    share.0.lock().hangs = true;
     until(fleet, "a hung repository is not reported", || is_late_and_failed(fleet)).await;
     assert_eq!(most_snapshots(), 1, "snapshots besides the base are left");
     // A leader that has just started may have known too few clocks to outvote the wrong one.
     let jumps = fleet.any().expect("a daemon runs").host.member().time().jumps.map_or(0, |jumps| jumps.count());
     assert!(
-        share.contents().backups.len() <= (KEEP + 2 * jumps) as usize * fleet.seats().len(),
+        share.0.lock().backups.len() <= (KEEP + 2 * jumps) as usize * fleet.seats().len(),
         "the retention was not applied"
     );
-    share.contents().hangs = false;
+    share.0.lock().hangs = false;
     next_success(fleet, "backups do not resume with the repository").await;
     let verification = || Verification::of(&fleet.view(), newest(fleet).id).expect("the schedule is verified");
     let started = verification().attempts;

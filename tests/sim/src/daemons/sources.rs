@@ -9,18 +9,16 @@ use raft_meta::{Command, Job};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use xsan_api::{ApiError, HealthCode};
-use xsan_backup::{Change, GIVEN_UP_AFTER, NewBackup, Source};
-use xsan_backup_client::{Location, Store};
+use xsan_api::HealthCode;
+use xsan_backup::{Backup, Change, GIVEN_UP_AFTER, Source};
+use xsan_backup_client::Location;
 use xsan_cluster::sources::job_of;
-use xsan_control::backups::retention::Retention;
-use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
+use xsan_env::{Env, Mutex};
 use xsan_objects::{Listed, Objects, Place, StoreError};
-use xsan_scheduler::{Damage, OnProgress, Pending, Repository, Snapshots};
 use xsan_types::{BLOCK_BYTES, BlockRange, ClusterId, ErrorKind, Lba, VolumeId};
 
 pub(super) const PLACE: &str = "/archive";
@@ -45,22 +43,11 @@ impl Archive {
 
     /// Whether this run has volumes with a source.
     pub fn is_used(&self) -> bool {
-        !self.objects().is_empty()
+        !self.objects.lock().is_empty()
     }
 
-    fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
-        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn location(self: &Arc<Self>, env: &Env) -> Location {
+    pub fn location(self: &Arc<Self>, env: &Env) -> Location {
         Location::with_objects(env.clone(), Place::Directory(PLACE.into()), Arc::<Self>::clone(self), None)
-    }
-
-    /// The repository for a daemon.
-    pub async fn open(self: &Arc<Self>, env: &Env) -> Result<Box<dyn Repository>, ApiError> {
-        let opened = self.location(env).open().await;
-        let store = opened.map_err(|error| ApiError::new(ErrorKind::Unavailable, error.to_string(), ""))?;
-        Ok(Box::new(Opened(env.clone(), store)))
     }
 
     fn call<T: Send + 'static>(
@@ -74,7 +61,7 @@ impl Archive {
                 let (name, kind) = (PLACE.to_owned(), ErrorKind::Unavailable);
                 return Err(StoreError { action: "reach", name, kind, source: "connection refused".into() });
             }
-            Ok(act(&mut self.objects()))
+            Ok(act(&mut self.objects.lock()))
         })
     }
 }
@@ -111,26 +98,6 @@ impl Objects for Archive {
 
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
         self.call(0, move |objects| objects.retain(|name, _| !names.contains(name)))
-    }
-}
-
-struct Opened(Env, Store);
-
-impl Repository for Opened {
-    fn id(&self) -> String {
-        self.1.repository.id()
-    }
-    fn as_store(&self) -> Option<(Env, Store)> {
-        Some((self.0.clone(), self.1.clone()))
-    }
-    fn store<'a>(&'a self, _: &'a Snapshots, _: OnProgress) -> Pending<'a, u64> {
-        unreachable!("no schedule uses it")
-    }
-    fn prune<'a>(&'a self, _: &'a Retention) -> Pending<'a, bool> {
-        unreachable!("no schedule uses it")
-    }
-    fn damage<'a>(&'a self, _: &'a str) -> Pending<'a, Option<Damage>> {
-        unreachable!("no schedule uses it")
     }
 }
 
@@ -184,7 +151,7 @@ pub(super) async fn seat_guests(story: &mut Story) {
     let store = fleet.archive.location(&fleet.env).create().await.expect("the archive is empty");
     let (repository, name) = (store.repository.with_pack_blocks(256), "original".to_owned());
     let (cluster, volume, snapshot) = (ClusterId(1), VolumeId(1), format!("{name}@1"));
-    let new = NewBackup { cluster, volume, name, snapshot, made_at: None, base: None };
+    let new = Backup { cluster, volume, name, snapshot, made_at: fleet.env.wall_millis(), ..Backup::default() };
     let backup = repository.back_up(Arc::new(original), new, Arc::new(drop)).await.expect("the archive works").id;
     for daemon in fleet.machines().iter().filter_map(|machine| machine.daemon()).filter(|_| fleet.share.is_none()) {
         backups::start(&daemon, &fleet);
@@ -198,7 +165,7 @@ pub(super) async fn seat_guests(story: &mut Story) {
         fleet.request("POST /v1/imports", json!({ "name": name, "pool": POOL, "source": source })).await;
         fleet.seat(number, fleet.view().volume_named(&name).expect("it was created").id, model.clone());
     }
-    repository.prune(&[backup], GIVEN_UP_AFTER).await.expect("the archive works");
+    repository.prune(&[backup], &[], GIVEN_UP_AFTER).await.expect("the archive works");
     if story.dice.chance(500) {
         source_is_away(story).await;
     }
@@ -250,7 +217,7 @@ pub(super) async fn during(mut story: Story, faults: impl Future<Output = ()>) {
         if fleet.view().is_paused(Job::Fetch) {
             fleet.command(pause(false)).await;
         }
-        left() == 0 && !fleet.archive.objects().keys().any(|name| name.starts_with("drafts/"))
+        left() == 0 && !fleet.archive.objects.lock().keys().any(|name| name.starts_with("drafts/"))
     };
     story.wait_for(COPIED_WITHIN, "all copies and their holds have ended", has_ended).await;
     fleet.archive.is_away.store(true, Ordering::Relaxed);

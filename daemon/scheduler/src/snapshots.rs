@@ -7,11 +7,6 @@ use xsan_cluster::ClusterError;
 use xsan_serving::Serving;
 use xsan_types::{ErrorKind, VolumeId};
 
-pub(crate) fn of_cluster(error: impl Into<ClusterError>) -> ApiError {
-    let error = error.into();
-    ApiError::new(error.kind(), error.to_string(), &error.next_step().unwrap_or_default())
-}
-
 /// Snapshots of one instant.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Group {
@@ -21,7 +16,7 @@ pub(crate) struct Group {
 
 impl Group {
     pub(crate) async fn create(&self, serving: &Serving) -> Result<(), ApiError> {
-        xsan_serving::snapshots::until_named(|| self.pin_and_name(serving)).await.map_err(of_cluster)
+        Ok(xsan_serving::snapshots::until_named(|| self.pin_and_name(serving)).await?)
     }
 
     async fn pin_and_name(&self, serving: &Serving) -> Result<(), ClusterError> {

@@ -1,55 +1,30 @@
-//! The scheduler of a process, and the operations that the admin API offers.
+//! The operations on schedules that the admin API offers.
 
-use crate::check::{Check, CheckBackup};
-use crate::guests::{self, FindGuest, GuestState, ListGuests, SnapshotGuest};
-use crate::leader;
-use crate::runner::{Destination, Runner};
-use crate::verifier::Verifier;
-use crate::worker::Worker;
-use raft_meta::{
-    BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, NewSchedule, Node, ScheduleId, Transaction,
-};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup, command};
+use crate::runner::Destination;
+use crate::scheduler::Scheduler;
+use raft_meta::{BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, NewSchedule, ScheduleId, Transaction};
+use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, command};
 use xsan_backup_client::Guest;
+use xsan_cluster::ClusterError;
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::{AllGuests, AllowPlain, GuestRun, Verification};
-use xsan_cluster::maps::answers;
-use xsan_cluster::report::{BackupProgress, FrozenGuest};
 use xsan_cluster::zone::Zone;
-use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::{plain, settings, status, verification};
-use xsan_env::runtime::TaskHandle;
-use xsan_serving::Serving;
-use xsan_types::{ErrorKind, NodeId, VolumeId};
-
-/// How long a listing of a repository may take.
-pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The backup scheduler of a process.
-pub struct Scheduler {
-    pub(crate) member: Member,
-    serving: Arc<Serving>,
-    worker: Arc<Worker>,
-    verifier: Arc<Verifier>,
-    runner: OnceLock<Arc<dyn Runner>>,
-    /// See [`Self::start`].
-    runs_attempts: AtomicBool,
-}
+use xsan_types::ErrorKind;
 
 fn find<'a>(view: &'a MetaState, name: &str) -> Result<(&'a Name, &'a BackupSchedule), ClusterError> {
-    view.backup_schedules.get_key_value(name).ok_or_else(|| ClusterError::Refused {
-        kind: ErrorKind::NotFound,
-        message: format!("backup schedule {name:?} does not exist"),
-        next_step: "see `xsan backup schedule list`".into(),
-    })
+    let unknown = || format!("backup schedule {name:?} does not exist");
+    let found = view.backup_schedules.get_key_value(name);
+    found.ok_or_else(|| ApiError::new(ErrorKind::NotFound, unknown(), "see `xsan backup schedule list`").into())
 }
 
 fn unavailable(message: &str, next_step: &str) -> ClusterError {
-    ClusterError::Refused { kind: ErrorKind::Unavailable, message: message.into(), next_step: next_step.into() }
+    ApiError::new(ErrorKind::Unavailable, message, next_step).into()
+}
+
+fn check_has_node(view: &MetaState, name: &str, schedule: &BackupSchedule) -> Result<(), ClusterError> {
+    let removed = || unavailable("all nodes of the schedule were removed", &status::node_advice(name));
+    (!status::has_no_node(view, schedule)).ok_or_else(removed)
 }
 
 /// The consent to plain text after a request. It holds for one place.
@@ -74,105 +49,11 @@ fn merge_allow_plain(
 }
 
 impl Scheduler {
-    /// Creates a scheduler that does nothing until it is started.
-    pub fn new(serving: &Arc<Serving>) -> Self {
-        let (member, worker) = (serving.member().clone(), Worker::new(serving));
-        Self {
-            verifier: Verifier::new(&member),
-            member,
-            serving: Arc::clone(serving),
-            worker,
-            runner: OnceLock::new(),
-            runs_attempts: AtomicBool::new(false),
-        }
-    }
-
-    /// Starts to create the jobs that are due, to verify backups and to thaw guests. The job runner runs them with [`Self::run_attempt`].
-    pub fn start_schedules(&self, runner: Arc<dyn Runner>) -> TaskHandle {
-        let (member, runner) = (self.member.clone(), Arc::clone(self.runner.get_or_init(|| runner)));
-        let verifications = Arc::clone(&self.verifier).run_assigned(Arc::clone(&runner));
-        self.serving.sources().open_with(crate::sources::opener(&member.env, &runner));
-        self.member.env.spawn("backup schedules", async move {
-            futures::future::join3(leader::run(member), verifications, runner.thaw_guests()).await;
-        })
-    }
-
-    /// As [`Self::start_schedules`], for a program that does not start the job runner. Aborting the tasks cancels its attempts.
-    pub fn start(&self, runner: Arc<dyn Runner>) -> [TaskHandle; 2] {
-        self.runs_attempts.store(true, Ordering::Relaxed);
-        let runner = Arc::clone(self.runner.get_or_init(|| runner));
-        let attempts = Arc::clone(&self.worker).run_assigned(Arc::clone(&runner));
-        [self.start_schedules(runner), self.member.env.spawn("backups", attempts)]
-    }
-
-    /// Runs one attempt of a schedule, and records its outcome. Dropping the future cancels it.
-    ///
-    /// # Errors
-    /// The scheduler has not started.
-    pub async fn run_attempt(&self, schedule: u32, attempt: u64) -> Result<(), ClusterError> {
-        let runner = Arc::clone(self.runner()?);
-        if !self.runs_attempts.load(Ordering::Relaxed) {
-            Arc::clone(&self.worker).run(runner, (schedule, attempt)).await;
-        }
-        Ok(())
-    }
-
-    /// Serves another host's request; `None` if the scheduler has not started.
-    pub async fn serve(&self, request: CheckBackup) -> Option<Result<String, ApiError>> {
-        Some(request.perform(&self.member.env, &**self.runner.get()?).await)
-    }
-
-    /// As [`Scheduler::serve`].
-    pub async fn find_guest(&self, request: FindGuest) -> Option<Result<Guest, ApiError>> {
-        Some(request.perform(&**self.runner.get()?).await)
-    }
-
-    /// As [`Scheduler::serve`].
-    pub async fn list_guests(&self, _: ListGuests) -> Option<Result<Option<Vec<String>>, ApiError>> {
-        Some(self.runner.get()?.list_guests().await)
-    }
-
-    /// Asks all hosts for a guest. Unless `volumes` is empty, it must have one of them.
-    ///
-    /// # Errors
-    /// No host that responds has it.
-    pub async fn locate_guest(&self, domain: &str, volumes: &[VolumeId]) -> Result<Guest, ApiError> {
-        let runner = self.runner.get().ok_or_else(|| unavailable("this host cannot ask libvirt yet", "try again"))?;
-        Ok(crate::guests::find(&self.member, &**runner, domain, volumes).await?.guest)
-    }
-
-    /// As [`Scheduler::serve`].
-    pub async fn snapshot_guest(&self, request: SnapshotGuest) -> Option<Result<GuestState, ApiError>> {
-        Some(request.perform(&self.serving, &**self.runner.get()?).await)
-    }
-
-    pub(crate) fn runner(&self) -> Result<&Arc<dyn Runner>, ClusterError> {
-        self.runner.get().ok_or_else(|| unavailable("the daemon is still starting", "try again"))
-    }
-
-    /// The progress of the attempts that this process runs.
-    pub fn progress(&self) -> Vec<BackupProgress> {
-        self.worker.progress().into_iter().chain(self.verifier.progress()).collect()
-    }
-
-    /// The guests of this host that backups may have left frozen.
-    pub fn frozen_guests(&self) -> Vec<FrozenGuest> {
-        self.runner.get().map_or_else(Vec::new, |runner| runner.frozen_guests())
-    }
-
     /// Creates or changes a schedule, after checking its repository on every online node that may run it.
     ///
     /// # Errors
-    /// The request is invalid, or a node cannot use the repository.
-    pub async fn set(&self, name: &str, request: SetBackupSchedule) -> Result<BackupScheduleSet, ClusterError> {
-        self.set_if(name, request, Transaction::default()).await
-    }
-
-    /// As [`Self::set`], together with `condition`.
-    ///
-    /// # Errors
-    /// Those of [`Self::set`]; the condition does not hold.
-    pub async fn set_if(
+    /// The request is invalid, a node cannot use the repository, or `condition` does not hold.
+    pub async fn set(
         &self,
         name: &str,
         mut request: SetBackupSchedule,
@@ -183,7 +64,7 @@ impl Scheduler {
         let old = view.backup_schedules.get(&name);
         // Otherwise an unmounted share would be replaced by an empty repository.
         let may_create = request.place.is_some();
-        request.place = request.place.as_deref().map(crate::system::normalize).transpose()?;
+        request.place = request.place.as_deref().map(|place| crate::system::normalize(place, None)).transpose()?;
         let all_guests = self.merge_all_guests(&view, old, &mut request).await?;
         let (guest, found) = self.merge_guest(&view, old, &mut request).await?;
         let now_millis = self.member.time().millis;
@@ -265,7 +146,7 @@ impl Scheduler {
             return invalid("a schedule that has all guests cannot have volumes or a guest of its own");
         }
         if known.is_none() {
-            guests::list(&self.member, &**self.runner()?).await?;
+            self.survey_guests().await?;
         }
         let mut all = known.unwrap_or_default();
         all.freeze = request.freeze.take().unwrap_or(all.freeze);
@@ -292,13 +173,8 @@ impl Scheduler {
             None => (known.map(|known| known.domain), None),
             Some(domain) if domain.is_empty() => (None, None),
             Some(domain) => {
-                let found = guests::find(&self.member, &**self.runner()?, &domain, &[]).await;
-                let found = found.map_err(|error| ClusterError::Refused {
-                    kind: ErrorKind::NotFound,
-                    message: error.message,
-                    next_step: error.next_step.unwrap_or_default(),
-                })?;
-                (Some(found.guest.name.clone()), Some(found.guest))
+                let guest = self.locate_guest(&domain, &[]).await?.guest;
+                (Some(guest.name.clone()), Some(guest))
             }
         };
         if domain.is_none() && request.freeze.is_some() {
@@ -311,71 +187,6 @@ impl Scheduler {
             request.volumes.get_or_insert_default().extend(volumes.map(|volume| volume.name.clone()));
         }
         Ok((domain.map(|domain| ScheduledGuest { domain, freeze }), found))
-    }
-
-    /// Returns the repository's identity, and the names of the nodes that are offline. `nodes` are those of a schedule.
-    pub(crate) async fn check(
-        &self,
-        view: &MetaState,
-        destination: Destination,
-        nodes: Option<&BTreeSet<NodeId>>,
-        may_create: bool,
-    ) -> Result<(String, Vec<String>), ClusterError> {
-        let runner = self.runner()?;
-        nodes.into_iter().flatten().try_for_each(|node| xsan_cluster::witness::refuse(view, Some(*node)))?;
-        let allowed =
-            view.data_nodes().filter(|node| nodes.is_none_or(|nodes| nodes.is_empty() || nodes.contains(&node.id)));
-        let (online, offline): (Vec<&Node>, Vec<&Node>) = allowed.partition(|node| answers(node.state));
-        let mut online: Vec<NodeId> = online.iter().map(|node| node.id).collect();
-        // The operator has probably prepared this host, so errors are reported against it.
-        online.sort_by_key(|node| !self.member.is(*node));
-        let Some((first, others)) = online.split_first() else {
-            return Err(unavailable(
-                "none of the schedule's nodes is online",
-                "start one, or choose others with --node",
-            ));
-        };
-        let check = Check { member: &self.member, runner: &**runner, destination, is_of_schedule: nodes.is_some() };
-        // One check covers all nodes of a process.
-        let is_covered = |node: NodeId| self.member.is(*first) && self.member.is(node);
-        let others: Vec<NodeId> = others.iter().copied().filter(|node| !is_covered(*node)).collect();
-        let unchecked = offline.iter().filter(|node| !is_covered(node.id)).map(|node| node.name.to_string()).collect();
-        Ok((check.run(*first, &others, may_create).await?, unchecked))
-    }
-
-    /// Lists the backups of this cluster's volumes in the repository of a schedule.
-    ///
-    /// # Errors
-    /// This host cannot read the repository.
-    pub async fn list(&self, settings: &BackupSettings) -> Result<BTreeMap<VolumeId, Vec<VolumeBackup>>, ApiError> {
-        let failed = |why: &str, advice| {
-            ApiError::new(ErrorKind::Unavailable, format!("cannot list {}: {why}", settings.place), advice)
-        };
-        if !settings.nodes.is_empty() && !settings.nodes.iter().any(|node| self.member.is(*node)) {
-            return Err(failed("this node does not run the schedule", "ask one of the schedule's nodes"));
-        }
-        let list = async {
-            let runner = self.runner.get().ok_or_else(|| failed("the daemon is still starting", "try again"))?;
-            let repository = runner.open(&Destination::of(settings), false).await?;
-            if repository.id() != settings.repository {
-                return Err(failed("it is not the repository that the schedule uses", "check the mount"));
-            }
-            repository.list().ok_or_else(|| failed("the repository does not support that", ""))?.await
-        };
-        let list = self.member.env.timeout(LIST_TIMEOUT, list).await;
-        let list = list.ok_or_else(|| failed("it does not respond", "check the mount or the network"))??;
-        let (cluster, mut volumes) = (self.member.view().cluster, BTreeMap::<_, Vec<_>>::new());
-        for backup in list.backups.iter().filter(|backup| backup.cluster == cluster) {
-            volumes.entry(backup.volume).or_default().push(VolumeBackup {
-                id: backup.id.to_string(),
-                place: settings.place.clone(),
-                made_at_millis: backup.made_at,
-                size: backup.bytes,
-                sent_bytes: backup.sent_bytes,
-                damaged: list.marked.contains_key(&backup.id),
-            });
-        }
-        Ok(volumes)
     }
 
     /// Requests a run, unless one is in progress: a second backup right after it would only displace an older one.
@@ -394,9 +205,7 @@ impl Scheduler {
                 "see `xsan health`",
             ));
         }
-        if status::has_no_node(&view, schedule) {
-            return Err(unavailable("all nodes of the schedule were removed", &status::node_advice(name)));
-        }
+        check_has_node(&view, name, schedule)?;
         self.member.propose(BackupCommand::Request { name: known.clone() }.into()).await?;
         Ok(BackupRequested { attempt: find(&self.member.view(), name)?.1.requested, already_running: false })
     }
@@ -406,7 +215,7 @@ impl Scheduler {
     /// # Errors
     /// The schedule does not exist, has no backup or no node, or is not verified.
     pub async fn request_verification(&self, name: &str) -> Result<BackupRequested, ClusterError> {
-        let invalid = |message, next_step| ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step };
+        let invalid = |message, advice: String| ApiError::new(ErrorKind::Invalid, message, &advice).into();
         let requested = self.member.transact(|view, records| {
             let schedule = find(view, name)?.1;
             let Some(mut verification) = Verification::of(view, schedule.id) else {
@@ -417,9 +226,7 @@ impl Scheduler {
                 let advice = format!("run `{}` first", command!("backup schedule run {} --wait", name));
                 return Err(invalid(format!("schedule {name} has no backup yet"), advice));
             }
-            if status::has_no_node(view, schedule) {
-                return Err(unavailable("all nodes of the schedule were removed", &status::node_advice(name)));
-            }
+            check_has_node(view, name, schedule)?;
             if let Some(running) = verification.running {
                 return Ok(BackupRequested { attempt: running.number, already_running: true });
             }

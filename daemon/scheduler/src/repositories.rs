@@ -1,14 +1,22 @@
 //! Repositories that an admin has named, so that jobs can use them without a path (docs/design/management.md#jobs).
 
-use crate::operations::{LIST_TIMEOUT, Scheduler};
-use crate::runner::{Destination, Repository};
-use raft_meta::{MetaState, Record, Table};
+use crate::runner::Destination;
+use crate::scheduler::Scheduler;
+use crate::system::{self, OpenRepository};
+use raft_meta::{BackupSettings, MetaState, Record, Table};
 use serde::{Deserialize, Serialize};
-use std::path::Path;
-use xsan_api::{ApiError, BackupInfo};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use xsan_api::{ApiError, BackupInfo, VolumeBackup};
+use xsan_backup::Background;
+use xsan_backup_client::Store;
 use xsan_cluster::ClusterError;
 use xsan_control::backups::plain;
 use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
+use xsan_types::VolumeId;
+
+/// How long it may take to open or to list a repository.
+pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The record of a repository, under its name (docs/format/automation.md).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,24 +58,25 @@ impl Scheduler {
     /// # Errors
     /// A path is invalid, or a host cannot use the repository.
     pub async fn prepare(&self, place: &str, key_file: Option<String>) -> Result<NamedRepository, ClusterError> {
-        if key_file.as_ref().is_some_and(|path| Path::new(path).is_relative()) {
-            return Err(ClusterError::Invalid("the key file must be an absolute path".into()));
-        }
-        let place = crate::system::normalize(place)?;
+        let place = system::normalize(place, key_file.as_deref())?;
         let destination = Destination { place: place.clone(), key_file: key_file.clone() };
         let (identity, _) = self.check(&self.member.view(), destination, None, true).await?;
         Ok(NamedRepository { place, key_file, identity })
     }
 
-    /// Opens a repository on this host.
+    /// Opens a repository for a backup or a restore on this host.
     ///
     /// # Errors
     /// It cannot be reached, or another one has its location.
-    pub async fn open(&self, named: &NamedRepository) -> Result<Box<dyn Repository>, ApiError> {
+    pub async fn open(&self, named: &NamedRepository) -> Result<OpenRepository, ApiError> {
+        Ok(OpenRepository::new(self.store(named).await?, self.member.view().cluster, self.admin_socket()?))
+    }
+
+    async fn store(&self, named: &NamedRepository) -> Result<Store, ApiError> {
         let destination = Destination { place: named.place.clone(), key_file: named.key_file.clone() };
-        match self.member.env.timeout(LIST_TIMEOUT, self.runner()?.open(&destination, false)).await {
+        match self.member.env.timeout(LIST_TIMEOUT, system::open(self.runner()?, &destination, false)).await {
             None => Err(named.unusable("does not respond")),
-            Some(Ok(repository)) if repository.id() != named.identity => Err(named.unusable("has another repository")),
+            Some(Ok(store)) if store.repository.id() != named.identity => Err(named.unusable("has another repository")),
             // It was valid when it was added, so a mount or a file is missing. The runner's advice is for a new one.
             Some(Err(error)) if matches!(error.error_kind(), NotFound | Invalid) => {
                 Err(ApiError::new(Unavailable, error.message, "check the mount and the key file on every host"))
@@ -81,10 +90,10 @@ impl Scheduler {
     /// # Errors
     /// This host cannot read it.
     pub async fn backups(&self, named: &NamedRepository) -> Result<Vec<BackupInfo>, ApiError> {
-        let repository = self.open(named).await?;
-        let list = repository.list().ok_or_else(|| named.unusable("cannot be listed"))?;
-        let list =
-            self.member.env.timeout(LIST_TIMEOUT, list).await.ok_or_else(|| named.unusable("does not respond"))??;
+        let store = self.store(named).await?;
+        let (env, listing) = (store.env.clone(), async move { store.list().await });
+        let list = self.member.env.timeout(LIST_TIMEOUT, Background::run(&env, listing)).await;
+        let list = list.ok_or_else(|| named.unusable("does not respond"))??;
         let view = self.member.view();
         let original = |backup: &xsan_backup::Backup| (backup.cluster == view.cluster).then_some(backup.volume);
         let backups = list.backups.iter().map(|backup| BackupInfo {
@@ -96,10 +105,32 @@ impl Scheduler {
             sent_bytes: backup.sent_bytes,
             was_encrypted: plain::was_encrypted(&view, original(backup), backup.provenance.was_encrypted),
             was_restricted: backup.provenance.was_restricted,
-            damaged: list.marked.contains_key(&backup.id),
+            damaged: !list.is_intact(backup),
         });
         let mut backups: Vec<BackupInfo> = backups.collect();
         backups.sort_by(|one, other| one.id.cmp(&other.id));
         Ok(backups)
+    }
+
+    /// The backups of this cluster's volumes in the repository of a schedule.
+    ///
+    /// # Errors
+    /// This host cannot read it.
+    pub async fn list(&self, settings: &BackupSettings) -> Result<BTreeMap<VolumeId, Vec<VolumeBackup>>, ApiError> {
+        let BackupSettings { place, key_file, repository: identity, nodes, .. } = settings.clone();
+        if !nodes.is_empty() && !nodes.iter().any(|node| self.member.is(*node)) {
+            let message = format!("cannot list {place}: this node does not run the schedule");
+            return Err(ApiError::new(Unavailable, message, "ask one of the schedule's nodes"));
+        }
+        let mut volumes = BTreeMap::<_, Vec<_>>::new();
+        for backup in self.backups(&NamedRepository { place, key_file, identity }).await? {
+            let BackupInfo { id, volume_id: Some(volume), made_at_millis, size, sent_bytes, damaged, .. } = backup
+            else {
+                continue;
+            };
+            let backup = VolumeBackup { id, place: settings.place.clone(), made_at_millis, size, sent_bytes, damaged };
+            volumes.entry(VolumeId(volume)).or_default().push(backup);
+        }
+        Ok(volumes)
     }
 }

@@ -1,0 +1,78 @@
+//! The state that the modules of this crate share.
+
+use crate::meter::Meter;
+use crate::runner::Runner;
+use crate::thaws::Thawer;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, OnceLock, Weak};
+use xsan_api::ApiError;
+use xsan_cluster::Member;
+use xsan_cluster::report::FrozenGuest;
+use xsan_control::backups::verification;
+use xsan_env::Mutex;
+use xsan_serving::Serving;
+use xsan_types::ErrorKind;
+
+/// The backup scheduler of a process.
+pub struct Scheduler {
+    pub(crate) member: Member,
+    pub(crate) serving: Arc<Serving>,
+    pub(crate) runner: OnceLock<Arc<dyn Runner>>,
+    pub(crate) thawer: Arc<Thawer>,
+    /// The tasks that an earlier process of this node was running.
+    pub(crate) inherited: Vec<Task>,
+    /// A task owns its meter.
+    pub(crate) meters: Mutex<BTreeMap<Task, Weak<Meter>>>,
+}
+
+/// An attempt to run a schedule, or to verify its backups.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Task {
+    pub(crate) schedule: u32,
+    pub(crate) attempt: u64,
+    pub(crate) is_verification: bool,
+}
+
+impl Task {
+    /// Those that the leader has assigned to this process.
+    pub(crate) fn assigned(member: &Member) -> Vec<Self> {
+        let view = member.view();
+        let backups = view.backup_schedules.values().map(|it| (it.id, it.running, false));
+        let verifications = verification::all(&view).map(|(schedule, it)| (schedule.id, it.running, true));
+        let tasks = backups.chain(verifications).filter_map(|(schedule, running, is_verification)| {
+            running.filter(|it| member.is(it.node)).map(|it| Self { schedule, attempt: it.number, is_verification })
+        });
+        tasks.collect()
+    }
+}
+
+impl Scheduler {
+    /// Creates a scheduler that does nothing until it is started.
+    pub fn new(serving: &Arc<Serving>) -> Self {
+        let member = serving.member().clone();
+        let (thawer, inherited) = (Arc::new(Thawer::new(&member.env)), Task::assigned(&member));
+        Self {
+            member,
+            serving: Arc::clone(serving),
+            runner: OnceLock::new(),
+            thawer,
+            inherited,
+            meters: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn runner(&self) -> Result<&dyn Runner, ApiError> {
+        let starting = || ApiError::new(ErrorKind::Unavailable, "the daemon is still starting", "try again");
+        self.runner.get().map(Arc::as_ref).ok_or_else(starting)
+    }
+
+    pub(crate) fn admin_socket(&self) -> Result<&Path, ApiError> {
+        self.runner()?.admin_socket().ok_or_else(|| ApiError::new(ErrorKind::NotFound, "this host is simulated", ""))
+    }
+
+    /// The guests of this host that backups may have left frozen.
+    pub fn frozen_guests(&self) -> Vec<FrozenGuest> {
+        self.thawer.failed.lock().values().cloned().collect()
+    }
+}
