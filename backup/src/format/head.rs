@@ -25,7 +25,7 @@ const PASSES: u32 = 3;
 const LANES: u32 = 1;
 
 /// What a user encrypts backups with: a passphrase, or the content of a file.
-#[derive(Clone, Eq)]
+#[derive(Clone)]
 pub struct UserKey(Vec<u8>);
 
 impl PartialEq for UserKey {
@@ -57,9 +57,16 @@ impl UserKey {
         key_text::text(&self.0).is_some_and(|text| text.trim().is_empty())
     }
 
-    /// This key, and then the same text as other editors save it.
+    /// What a new repository is locked with: the decoded text, or the bytes of a binary file.
+    fn canonical(&self) -> Self {
+        let text = key_text::text(&self.0).and_then(|text| Self::new(key_text::canonical(&text).as_bytes()));
+        text.unwrap_or_else(|| self.clone())
+    }
+
+    /// That, this key as it is, and then the same text as other editors save it.
     pub(crate) fn forms(&self) -> Vec<Self> {
-        let mut forms = vec![self.clone()];
+        let mut forms = vec![self.canonical(), self.clone()];
+        forms.dedup();
         let files = key_text::text(&self.0).map(|text| key_text::forms(&text)).unwrap_or_default();
         for form in files.iter().filter_map(|bytes| Self::new(bytes)) {
             if !forms.contains(&form) {
@@ -90,25 +97,20 @@ pub struct Head {
 impl Head {
     /// The head of a new repository, with its key. The random numbers must be.
     pub fn make(id: u128, salt: u128, secret: [u8; 32], user: Option<&UserKey>) -> (Vec<u8>, RepositoryKey) {
-        let mut bytes = [0; HEAD_BYTES];
-        bytes[..4].copy_from_slice(&MAGIC);
-        bytes[4..6].copy_from_slice(&VERSION.to_le_bytes());
-        bytes[6..ID_AT].copy_from_slice(&(u16::from(user.is_some()) * ENCRYPTED).to_le_bytes());
-        bytes[ID_AT..SALT_AT].copy_from_slice(&id.to_le_bytes());
-        if let Some(user) = user {
-            let salt = salt.to_le_bytes();
-            bytes[SALT_AT..KEY_AT].copy_from_slice(&salt);
-            let (before, rest) = bytes.split_at_mut(KEY_AT);
-            let locked = &mut rest[..32];
-            locked.copy_from_slice(&secret);
-            // The salt is new, so the lock is, and 0 is used once.
-            let tag = user.lock(&salt).seal_in_place_separate_tag(nonce(), Aad::from(&*before), locked);
-            rest[32..48].copy_from_slice(tag.expect("32 bytes are not too many").as_ref());
-        }
-        let hash = blake3::hash(&bytes[..HASH_AT]);
-        bytes[HASH_AT..].copy_from_slice(hash.as_bytes());
         let encrypts = user.is_some();
-        (bytes.to_vec(), RepositoryKey { id, secret: if encrypts { secret } else { [0; 32] }, encrypts })
+        let (salt, secret) = if encrypts { (salt.to_le_bytes(), secret) } else { Default::default() };
+        let flags = u16::from(encrypts) * ENCRYPTED;
+        let mut bytes = [&MAGIC[..], &VERSION.to_le_bytes(), &flags.to_le_bytes(), &id.to_le_bytes(), &salt].concat();
+        let mut locked = secret.to_vec();
+        if let Some(user) = user {
+            // The salt is new, so the lock is, and 0 is used once.
+            let sealed = user.canonical().lock(&salt).seal_in_place_append_tag(nonce(), Aad::from(&bytes), &mut locked);
+            sealed.expect("32 bytes are not too many");
+        }
+        bytes.extend(locked);
+        bytes.resize(HASH_AT, 0);
+        bytes.extend(*blake3::hash(&bytes).as_bytes());
+        (bytes, RepositoryKey { id, secret, encrypts })
     }
 
     /// Checks the bytes. The hash tells damage from a wrong key, no more.
@@ -170,6 +172,12 @@ mod tests {
         assert!(head.unlock(&UserKey::new(b"Correct horse").unwrap()).is_none());
         assert!(!bytes.windows(8).any(|window| window == [9; 8]));
         assert!(UserKey::new(b"\r\n").is_none() && UserKey::new(b"").is_none());
+    }
+
+    #[test]
+    fn a_new_repository_is_locked_with_the_decoded_text() {
+        let (bytes, _) = Head::make(7, 8, [9; 32], UserKey::new(b" gr\xfcn \r\n").as_ref());
+        assert!(Head::read(&bytes).unwrap().unlock(&UserKey::new("grün".as_bytes()).unwrap()).is_some());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The forms in which editors save one passphrase.
 //!
-//! A repository is locked with the bytes of the first key file, so that file opens it with every release. A file with the
-//! same text in another form opens it too, because each form is tried.
+//! A new repository is locked with the [`canonical`] form of the text. Releases up to 0.3.0 used the bytes of the first key file,
+//! so the other [`forms`] are tried too.
 
 use encoding_rs::{UTF_8, WINDOWS_1252};
 use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
@@ -23,11 +23,16 @@ pub fn text(bytes: &[u8]) -> Option<String> {
     (!is_binary).then(|| text.to_owned())
 }
 
+/// The same for all files with this text. It is one of the [`forms`], so release 0.3.0 finds it too.
+pub fn canonical(text: &str) -> String {
+    ComposingNormalizerBorrowed::new_nfc().normalize(text.trim()).into_owned()
+}
+
 /// Files that an editor may have saved for a text, most likely first. Some may be equal. Each takes a tenth of a second to try.
 pub fn forms(text: &str) -> Vec<Vec<u8>> {
     let (trimmed, pasted) = (text.trim(), plain(text));
     // macOS and some input methods store `é` as two characters.
-    let composed = ComposingNormalizerBorrowed::new_nfc().normalize(trimmed);
+    let composed = canonical(text);
     let decomposed = DecomposingNormalizerBorrowed::new_nfd().normalize(trimmed);
     let mut forms = Vec::new();
     for text in [text, trimmed, &*composed, &*decomposed, pasted.trim()] {
@@ -86,7 +91,7 @@ mod tests {
         let unmarked = key(utf16(u16::to_le_bytes, "grün\n5€\n"));
         for (number, key) in usual.iter().chain(&unusual).enumerate() {
             let forms = key.forms();
-            assert!(forms[0] == *key, "file {number} is tried first as it is");
+            assert!(forms[0] == usual[0] && forms.contains(key), "file {number} is tried as text, and as it is");
             assert!(usual.iter().chain([&unmarked]).all(|creator| forms.contains(creator)), "file {number}");
         }
     }
