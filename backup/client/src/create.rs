@@ -4,10 +4,14 @@ use crate::os::BackupLock;
 use crate::transfer::{Transfer, cluster_id};
 use crate::{Error, Location, Observer, Store, error, plain, short_id, snapshots};
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, CreateSnapshot, PINS_MAX, SnapshotInfo, command, is_backup_snapshot};
+use xsan_api::{ClusterStatus, CreateSnapshot, Labels, PINS_MAX, SnapshotInfo, command, is_backup_snapshot};
 use xsan_backup::{Backup, List};
 use xsan_types::ClusterId;
 use xsan_types::ErrorKind::{Invalid, NotFound};
+
+/// The label of a snapshot that has the ID of its repository. A place can have several: a bucket's name at two endpoints, or
+/// disks that take turns at a mount point.
+const REPOSITORY_LABEL: &str = "backup/repository";
 
 /// What to back up.
 #[derive(Clone, Debug, Default)]
@@ -78,7 +82,7 @@ pub(crate) struct Run<'a> {
     list: List,
     volumes: Vec<String>,
     /// The snapshots that earlier backups of these volumes to this place have created, oldest first.
-    earlier: Vec<SnapshotInfo>,
+    at_place: Vec<SnapshotInfo>,
     _locks: Vec<BackupLock>,
 }
 
@@ -103,7 +107,14 @@ impl<'a> Run<'a> {
         earlier.retain(|snapshot| volumes.contains(&snapshot.volume));
         let list = store.list().await?;
         store.warn_of_locks(observer).await;
-        Ok(Self { client, status, observer, cluster, store, list, volumes, earlier, _locks: locks })
+        Ok(Self { client, status, observer, cluster, store, list, volumes, at_place: earlier, _locks: locks })
+    }
+
+    /// Those for this repository. Releases up to 0.3.0 did not label them.
+    fn earlier(&self) -> Vec<SnapshotInfo> {
+        let id = self.store.repository.id();
+        let is_own = |it: &&SnapshotInfo| it.labels.labels.get(REPOSITORY_LABEL).is_none_or(|other| *other == id);
+        self.at_place.iter().filter(is_own).cloned().collect()
     }
 
     fn transfer(&mut self) -> Transfer<'_> {
@@ -113,7 +124,7 @@ impl<'a> Run<'a> {
 
     /// Backs up the snapshots that are newer than the last backup of their volume. Interrupted runs have left them.
     pub async fn complete_interrupted(&mut self) -> Result<(), Error> {
-        let (volumes, earlier, mut transfer) = (self.volumes.clone(), self.earlier.clone(), self.transfer());
+        let (volumes, earlier, mut transfer) = (self.volumes.clone(), self.earlier(), self.transfer());
         for volume in volumes {
             let own: Vec<&SnapshotInfo> = earlier.iter().filter(|snapshot| snapshot.volume == volume).collect();
             let last_done = own.iter().rposition(|snapshot| !transfer.backups_of(snapshot).is_empty());
@@ -127,17 +138,17 @@ impl<'a> Run<'a> {
 
     /// Snapshots all volumes at one instant, and returns the name.
     pub async fn snapshot(&self) -> Result<String, Error> {
-        let Store { place, env, .. } = &self.store;
-        let name = snapshots::next_name(place, env.wall_millis(), &self.earlier);
-        let request = CreateSnapshot { volumes: self.volumes.clone(), name: Some(name), ..CreateSnapshot::default() };
-        let created = self.client.create_snapshot(&request).await?;
-        Ok(created.name)
+        let Store { place, env, repository, .. } = &self.store;
+        let name = snapshots::next_name(place, env.wall_millis(), &self.at_place);
+        let labels = Labels { labels: [(REPOSITORY_LABEL.to_owned(), repository.id())].into(), ..Labels::default() };
+        let request = CreateSnapshot { volumes: self.volumes.clone(), name: Some(name), lock_seconds: 0, labels };
+        Ok(self.client.create_snapshot(&request).await?.name)
     }
 
     /// Backs up the result of [`Run::snapshot`], and deletes the earlier snapshots, which it replaces as the base.
     pub async fn finish(&mut self, name: &str, whole: bool) -> Result<Vec<Backup>, Error> {
         let backups = self.back_up(name, whole).await?;
-        for snapshot in &self.earlier {
+        for snapshot in &self.earlier() {
             snapshots::delete(self.client, snapshot, self.observer).await;
         }
         Ok(backups)
