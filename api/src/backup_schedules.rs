@@ -9,6 +9,25 @@ pub fn is_tpm_state(name: &str, size: u64) -> bool {
     size == 4 << 20 && matches!(words[..], ["vm" | "base", _, "disk", _])
 }
 
+/// Names what a repository without a key would expose: `volumes`, which are encrypted if their flag says so and otherwise have
+/// the state of a TPM, and the TPMs of `guests`. `None` if there is nothing.
+pub fn describe_secrets<'a>(volumes: impl Iterator<Item = (&'a str, bool)>, guests: &[String]) -> Option<String> {
+    let volumes = volumes
+        .map(|(name, is_encrypted)| format!("the {} volume {name}", if is_encrypted { "encrypted" } else { "TPM's" }));
+    let all = Vec::from_iter(volumes.chain(guests.iter().map(|guest| format!("the TPM of guest {guest}"))));
+    (!all.is_empty()).then(|| crate::text::names(&Vec::from_iter(all.iter().map(String::as_str))))
+}
+
+/// Refuses to store those at a place.
+pub fn plain_text_refusal(place: &impl std::fmt::Display, secrets: &str) -> crate::ApiError {
+    let text = format!("the repository at {place} is not encrypted, and would expose {secrets}");
+    crate::ApiError::new(
+        xsan_types::ErrorKind::Invalid,
+        text,
+        "use a new repository with --key-file, or pass --allow-plain",
+    )
+}
+
 /// Creates or changes a backup schedule. Omitted fields keep their values; a new schedule needs the first three.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

@@ -24,13 +24,11 @@ impl Repository {
 
     /// Backups that are marked as damaged, with the deepest look that has found it.
     pub(crate) async fn marked(&self) -> Result<BTreeMap<BackupId, Depth>, Error> {
-        let mut marks = self.marks().await?;
-        marks.sort_unstable();
         // Of two marks the last one counts.
-        Ok(marks.into_iter().collect())
+        Ok(self.marks().await?.into_iter().collect())
     }
 
-    async fn marks(&self) -> Result<Vec<(BackupId, Depth)>, Error> {
+    async fn marks(&self) -> Result<BTreeSet<(BackupId, Depth)>, Error> {
         let listed = self.listing(name::DAMAGED).await?;
         Ok(listed.iter().filter_map(|object| name::parse_damaged(&object.name)).collect())
     }

@@ -2,11 +2,9 @@
 
 use crate::guest::TPM_PREFIX;
 use crate::transfer::cluster_id;
-use crate::{Catalog, Error, Guest, Location, Observer, Store, error};
-use xsan_api::text::names;
-use xsan_api::{ClusterStatus, VolumeInfo, is_tpm_state};
+use crate::{Catalog, Error, Guest, Location, Observer, Store};
+use xsan_api::{ClusterStatus, VolumeInfo, describe_secrets, is_tpm_state, plain_text_refusal};
 use xsan_backup::{Backup, GuestBackup};
-use xsan_types::ErrorKind::Invalid;
 use xsan_types::VolumeId;
 
 /// Refuses a backup that would expose a secret. One that the repository already has in plain text only causes a warning, so that
@@ -39,18 +37,15 @@ pub(crate) async fn check(
     }
     let place = &location.place;
     if let Some(new) = describe(&secret, with_tpm) {
-        let text = format!("the repository at {place} is not encrypted, and would expose {new}");
-        return Err(error(Invalid, text, "use a new repository with --key-file, or pass --allow-plain"));
+        return Err(plain_text_refusal(place, &new).into());
     }
     observer.notice(&format!("warning: like earlier backups at {place}, this one has {all} in plain text; use a new repository with --key-file"));
     Ok(())
 }
 
 fn describe(secret: &[&VolumeInfo], with_tpm: Option<&Guest>) -> Option<String> {
-    let kind = |volume: &VolumeInfo| if volume.encryption.is_on() { "encrypted" } else { "TPM's" };
-    let volumes = secret.iter().map(|volume| format!("the {} volume {}", kind(volume), volume.name));
-    let all = Vec::from_iter(volumes.chain(with_tpm.map(|guest| format!("the TPM of guest {}", guest.name))));
-    (!all.is_empty()).then(|| names(&Vec::from_iter(all.iter().map(String::as_str))))
+    let volumes = secret.iter().map(|volume| (volume.name.as_str(), volume.encryption.is_on()));
+    describe_secrets(volumes, with_tpm.map(|guest| guest.name.clone()).as_slice())
 }
 
 /// Under Proxmox VE, the TPM's state is a disk.

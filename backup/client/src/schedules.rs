@@ -2,7 +2,6 @@
 
 use crate::series;
 use xsan_api::client::Client;
-use xsan_api::{BackupRequested, BackupScheduleInfo};
 use xsan_backup::Backup;
 
 /// Runs this cluster's schedules that created any of `damaged`, and returns their names. Each run reports the damage in health.
@@ -14,10 +13,9 @@ pub async fn run_schedules<'a>(client: &Client, damaged: impl Iterator<Item = &'
     if labels.is_empty() {
         return started;
     }
-    let schedules: Vec<BackupScheduleInfo> = client.list_backup_schedules().await.unwrap_or_default();
+    let schedules = client.list_backup_schedules().await.unwrap_or_default();
     for schedule in schedules.into_iter().filter(|schedule| labels.contains(&schedule.label.as_str())) {
-        let requested: Result<BackupRequested, _> = client.run_backup_schedule(&schedule.name).await;
-        started.extend(requested.is_ok().then_some(schedule.name));
+        started.extend(client.run_backup_schedule(&schedule.name).await.is_ok().then_some(schedule.name));
     }
     started
 }

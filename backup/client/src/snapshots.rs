@@ -3,7 +3,7 @@
 use crate::{Error, Observer, error};
 use xsan_api::client::Client;
 use xsan_api::text::name_of_time;
-use xsan_api::{Done, SnapshotInfo, command};
+use xsan_api::{SnapshotInfo, command};
 use xsan_backup::{Place, snapshot_number};
 use xsan_types::ErrorKind::NotFound;
 
@@ -27,21 +27,15 @@ pub fn find<'a>(snapshots: &'a [SnapshotInfo], volume: &str, name: &str) -> Resu
 }
 
 /// A name for the next snapshot that none of `existing` has.
-pub fn next_name(place: &Place, mut millis: u64, existing: &[SnapshotInfo]) -> String {
-    loop {
-        let name = format!("{}{}", prefix(place), name_of_time(millis));
-        if !existing.iter().any(|snapshot| snapshot.name == name) {
-            return name;
-        }
-        millis += 1000;
-    }
+pub fn next_name(place: &Place, millis: u64, existing: &[SnapshotInfo]) -> String {
+    let mut names = (millis..).step_by(1000).map(|at| prefix(place) + &name_of_time(at));
+    names.find(|name| existing.iter().all(|snapshot| snapshot.name != *name)).unwrap_or_default()
 }
 
 /// Deletes a snapshot that no backup needs. If that fails, the next backup tries again.
 pub async fn delete(client: &Client, snapshot: &SnapshotInfo, observer: &Observer) {
     let SnapshotInfo { volume, name, .. } = snapshot;
-    let deleted: Result<Done, _> = client.delete_snapshot(volume, name).await;
-    if let Err(error) = deleted {
+    if let Err(error) = client.delete_snapshot(volume, name).await {
         observer.notice(&format!("warning: cannot delete snapshot {volume}@{name}: {error}"));
     }
 }

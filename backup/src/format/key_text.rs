@@ -23,7 +23,8 @@ pub fn text(bytes: &[u8]) -> Option<String> {
     (!is_binary).then(|| text.to_owned())
 }
 
-/// The same for all files with this text. It is one of the [`forms`], so release 0.3.0 finds it too.
+/// The same for all files with this text. It is part of the format, together with [`text`].
+/// It is one of the [`forms`], so release 0.3.0 finds it too.
 pub fn canonical(text: &str) -> String {
     ComposingNormalizerBorrowed::new_nfc().normalize(text.trim()).into_owned()
 }

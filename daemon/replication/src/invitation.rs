@@ -17,10 +17,6 @@ pub(crate) struct Invitation {
     pub addresses: Vec<String>,
 }
 
-pub(crate) fn hash_of(secret: &[u8; 16]) -> [u8; 32] {
-    xsan_wire::join::JoinToken::hash_of(secret)
-}
-
 impl fmt::Display for Invitation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = postcard::to_vec(self).map_err(|_| fmt::Error)?;

@@ -1,7 +1,7 @@
 //! Pairs two sites, and changes what one knows of the other (docs/design/replication.md#peers).
 #![allow(clippy::missing_errors_doc, reason = "each refuses an invalid request, and says why")]
 
-use crate::invitation::{Invitation, hash_of};
+use crate::invitation::Invitation;
 use crate::protocol::Request;
 use crate::records::{Invited, Named, Peer};
 use crate::site::{REPLY_WITHIN, Site, key_of};
@@ -11,6 +11,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use xsan_api::{AcceptSite, ChangeSite, InviteSite, SiteInfo, SiteInvitation, command};
 use xsan_cluster::ClusterError;
 use xsan_types::{ErrorKind, format_bytes};
+use xsan_wire::join::JoinToken;
 use xsan_wire::site::Fingerprint;
 
 const PEERS_MAX: usize = 32;
@@ -67,7 +68,7 @@ pub fn invite(
     let failed = |_| refused(ErrorKind::Internal, "cannot get random bytes from the operating system", "");
     SystemRandom::new().fill(&mut secret).map_err(failed)?;
     let expires_millis = now_millis + u64::from(request.valid_seconds.unwrap_or(VALID_SECONDS)) * 1000;
-    peer.invitation = Some(Invited { secret_hash: hash_of(&secret), expires_millis, is_used: false });
+    peer.invitation = Some(Invited { secret_hash: JoinToken::hash_of(&secret), expires_millis, is_used: false });
     peer.put(view, records, &request.name);
     let addresses = own_addresses(view, &request.addresses)?;
     let invitation = Invitation { key: key_of(view)?.fingerprint(), secret, addresses: addresses.clone() };
@@ -78,7 +79,8 @@ pub fn invite(
 pub(crate) async fn pair(site: &Site, key: Fingerprint, secret: &[u8; 16], addresses: &[String]) -> Result<()> {
     let next_step = format!("create a new one with `{}`", command!("replication invite PEER"));
     let paired = site.member().transact(|view, records| {
-        let has_secret = |peer: &Peer| peer.invitation.as_ref().is_some_and(|it| it.secret_hash == hash_of(secret));
+        let has_secret =
+            |peer: &Peer| peer.invitation.as_ref().is_some_and(|it| it.secret_hash == JoinToken::hash_of(secret));
         let Some((name, mut peer)) = Peer::all(view).find(|(_, peer)| has_secret(peer)) else {
             return invalid("the invitation is unknown, or was replaced by a newer one", &next_step);
         };

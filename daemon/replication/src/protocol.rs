@@ -131,7 +131,8 @@ pub(crate) struct Link {
 
 impl Link {
     pub fn malformed(&self, what: &str) -> ClusterError {
-        malformed(&self.peer, what)
+        let message = format!("site {} has sent a malformed {what}, which was ignored", self.peer);
+        refused(ErrorKind::Corrupt, message, "check the release and the health of that site")
     }
 
     fn broken(&self, error: Option<io::Error>) -> ClusterError {
@@ -195,9 +196,4 @@ impl Link {
             Frame::Chunk(_) => Err(self.malformed("reply")),
         }
     }
-}
-
-pub(crate) fn malformed(peer: &str, what: &str) -> ClusterError {
-    let message = format!("site {peer} has sent a malformed {what}, which was ignored");
-    refused(ErrorKind::Corrupt, message, "check the release and the health of that site")
 }

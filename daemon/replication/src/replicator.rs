@@ -3,33 +3,30 @@
 use crate::records::{Named, Peer};
 use crate::site::{Site, key_of};
 use crate::source;
+use std::mem::DropGuard;
 use std::sync::{Arc, Weak};
-use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc};
+use xsan_env::Mutex;
 use xsan_env::runtime::AbortOnDrop;
 use xsan_wire::site::{Channel, SiteKey, SiteService};
 
-/// The connections of peers, and those of clusters that can only show an invitation.
+/// The connections of peers, and those of clusters that can only show an invitation. Further ones are closed.
 const CONNECTIONS_MAX: usize = 256;
 const STRANGERS_MAX: usize = 8;
 
-type Accepted = (Channel, OwnedSemaphorePermit);
+/// Whether it is that of a peer, a token that its task holds while it runs, and that task.
+type Connection = (bool, Weak<()>, AbortOnDrop);
 
 /// Replication in one daemon.
 pub struct Replicator {
     site: Site,
-    peers: Arc<Semaphore>,
-    strangers: Arc<Semaphore>,
-    /// It has room for every permit. A connection without one is closed.
-    accepted: mpsc::Sender<Accepted>,
-    incoming: Mutex<mpsc::Receiver<Accepted>>,
+    /// `None` unless it runs.
+    connections: Mutex<Option<Vec<Connection>>>,
 }
 
 impl Replicator {
     /// It does nothing until it runs.
     pub fn new(site: Site) -> Arc<Self> {
-        let [peers, strangers] = [CONNECTIONS_MAX, STRANGERS_MAX].map(|limit| Arc::new(Semaphore::new(limit)));
-        let (accepted, incoming) = mpsc::channel(CONNECTIONS_MAX + STRANGERS_MAX);
-        Arc::new(Self { site, peers, strangers, accepted, incoming: Mutex::new(incoming) })
+        Arc::new(Self { site, connections: Mutex::default() })
     }
 
     /// What the administrative operations need.
@@ -39,17 +36,9 @@ impl Replicator {
 
     /// Runs until it is aborted, which closes all connections.
     pub async fn run(self: Arc<Self>) {
-        let (mut incoming, mut tasks) = (self.incoming.lock().await, Vec::new());
-        while let Some((channel, permit)) = incoming.recv().await {
-            tasks.retain(|(permit, _)| Weak::strong_count(permit) > 0);
-            let (site, permit) = (self.site.clone(), Arc::new(permit));
-            let is_running = Arc::downgrade(&permit);
-            let task = self.site.worker().spawn("replication source", async move {
-                source::serve(&site, channel).await;
-                drop(permit);
-            });
-            tasks.push((is_running, AbortOnDrop(task)));
-        }
+        *self.connections.lock() = Some(Vec::new());
+        let _stop = DropGuard::new(self, |this| *this.connections.lock() = None);
+        std::future::pending().await
     }
 }
 
@@ -61,8 +50,17 @@ impl SiteService for Replicator {
 
     fn serve(&self, channel: Channel) {
         let is_peer = Peer::all(&self.site.member().view()).any(|(_, peer)| peer.key == Some(channel.peer));
-        if let Ok(permit) = Arc::clone(if is_peer { &self.peers } else { &self.strangers }).try_acquire_owned() {
-            let _ = self.accepted.try_send((channel, permit));
+        let Some(connections) = &mut *self.connections.lock() else { return };
+        connections.retain(|(_, token, _)| token.strong_count() > 0);
+        let limit = if is_peer { CONNECTIONS_MAX } else { STRANGERS_MAX };
+        if connections.iter().filter(|(other, ..)| *other == is_peer).count() < limit {
+            let (site, token) = (self.site.clone(), Arc::new(()));
+            let is_running = Arc::downgrade(&token);
+            let task = self.site.worker().spawn("replication source", async move {
+                source::serve(&site, channel).await;
+                drop(token);
+            });
+            connections.push((is_peer, is_running, AbortOnDrop(task)));
         }
     }
 }

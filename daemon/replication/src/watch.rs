@@ -1,6 +1,6 @@
 //! Polls a peer for its groups and roles, and expires the history of the groups that receive no points.
 
-use crate::protocol::{Request, Summary, malformed, sanitized};
+use crate::protocol::{Request, Summary, sanitized};
 use crate::records::{Fault, GROUPS_MAX, Group, Named, Peer, Role};
 use crate::site::{REPLY_WITHIN, Site};
 use crate::store::update;
@@ -55,14 +55,15 @@ pub(crate) async fn run(site: Site, name: String) {
 
 /// Asks a peer for its groups, and applies what it says. Returns why a new group has no replica, if so.
 pub(crate) async fn poll(site: &Site, peer: &str) -> Result<Option<ClusterError>> {
-    let view = site.member().view();
-    let mut summaries: Vec<Summary> = site.connect(peer).await?.call(&Request::List {}, REPLY_WITHIN).await?;
+    let (view, mut link) = (site.member().view(), site.connect(peer).await?);
+    let mut summaries: Vec<Summary> = link.call(&Request::List {}, REPLY_WITHIN).await?;
     for summary in &mut summaries {
         summary.fault = summary.fault.as_deref().map(sanitized);
         if !summary.is_valid() {
-            return Err(malformed(peer, "list of groups"));
+            return Err(link.malformed("list of groups"));
         }
     }
+    drop(link);
     let own: Vec<_> = Group::all(&view).filter(|(_, group)| group.peer == peer).collect();
     for (name, before) in &own {
         let (summary, mut after) = (summaries.iter().find(|summary| summary.id == before.id), before.clone());

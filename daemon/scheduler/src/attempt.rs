@@ -4,14 +4,14 @@ use crate::all_guests;
 use crate::guests::{self, Detail, Found};
 use crate::meter::Meter;
 use crate::retention::{Retention, label};
-use crate::runner::{Damage, Destination, Pending, Repository, Snapshots};
+use crate::runner::{Destination, Pending, Repository, Snapshots};
 use crate::scheduler::{Scheduler, Task};
 use crate::snapshots::Group;
 use raft_meta::{BackupSchedule, MetaState, Name, Transaction, Volume};
 use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_api::text::{counted, in_words};
+use xsan_api::text::in_words;
 use xsan_api::{ApiError, FreezeMode, command};
 use xsan_backup::{Consistency, OnProgress};
 use xsan_backup_client::Guest;
@@ -116,22 +116,16 @@ impl<'a> Attempt<'a> {
             tracing::info!(schedule = %self.name, error = error.message, "cannot delete old backups");
         }
         let (sent_bytes, of_guests) = stored?;
-        let error = self.prune(true).await.err().map(|error| describe(&error));
-        let error = error.map(|text| format!("the backup is complete, but old ones were not deleted: {text}"));
-        let errors = self.damage().await.into_iter().chain(of_guests).chain(error);
-        Ok((sent_bytes, errors.reduce(|all, next| format!("{all}; {next}"))))
-    }
-
-    /// Describes the schedule's backups that a verification has found damaged.
-    async fn damage(&self) -> Option<String> {
-        Some(match self.within(STALL_TIMEOUT, self.repository.damage(self.series())).await {
-            Ok(damage) => {
-                let Damage { backups, verify } = damage?;
-                let backups = counted(backups, "earlier backup");
-                format!("the backup is complete, but a verification has found damage in {backups} (see `{verify}`)")
-            }
-            Err(error) => format!("the backup is complete, but earlier ones cannot be listed: {}", describe(&error)),
-        })
+        let unpruned = self.prune(true).await.err().map(|it| format!("old ones were not deleted: {}", describe(&it)));
+        let damage = self.within(STALL_TIMEOUT, self.repository.damage(self.series())).await;
+        let damage =
+            damage.unwrap_or_else(|error| Some(format!("earlier ones cannot be listed: {}", describe(&error))));
+        let [damage, unpruned] =
+            [damage, unpruned].map(|it| it.map(|text| format!("the backup is complete, but {text}")));
+        Ok((
+            sent_bytes,
+            [damage, of_guests, unpruned].into_iter().flatten().reduce(|all, next| format!("{all}; {next}")),
+        ))
     }
 
     async fn back_up(&self) -> Result<Outcome, ApiError> {

@@ -35,6 +35,6 @@ pub use inspection::Inspected;
 pub use meter::Meter;
 pub use repositories::NamedRepository;
 pub use retention::Retention;
-pub use runner::{Damage, Destination, Pending, Repository, Runner, Snapshots, Verified};
+pub use runner::{Destination, Pending, Repository, Runner, Snapshots, Verified};
 pub use scheduler::{Scheduler, Task};
 pub use system::SystemRunner;

@@ -38,14 +38,6 @@ pub struct Snapshots {
     pub label: String,
 }
 
-/// Backups that are known to be damaged.
-pub struct Damage {
-    /// Their number.
-    pub backups: usize,
-    /// The command that shows the damage and how to remove it.
-    pub verify: String,
-}
-
 /// The backups of one volume that were verified.
 pub struct Verified {
     /// The volume.
@@ -78,8 +70,8 @@ pub trait Repository: Send + Sync {
     fn add_guest(&self, label: String, guest: Guest, consistency: Consistency) -> Pending<'_, ()>;
     /// Deletes the backups that are outdated. Returns false if another prune is running.
     fn prune(&self, retention: Retention) -> Pending<'_, bool>;
-    /// The backups of a series that a verification has marked as damaged.
-    fn damage(&self, series: String) -> Pending<'_, Option<Damage>>;
+    /// Describes the backups of a series that a verification has marked as damaged.
+    fn damage(&self, series: String) -> Pending<'_, Option<String>>;
     /// Verifies the backups that a series has of its first volume from `first` on, and marks the damaged ones.
     fn verify(
         &self,

@@ -41,9 +41,7 @@ fn merge_allow_plain(
     let had_consent = old.is_some_and(|old| old.settings.place == new.place && plain::is_allowed(view, old));
     let (is_allowed, with_tpm) = (requested.unwrap_or(had_consent), guest.filter(|it| it.has_tpm).map(|it| it.name));
     if !is_allowed && let Some(secrets) = plain::secrets(view, new.volumes.iter().copied(), with_tpm.as_slice()) {
-        let text = format!("the repository at {} is not encrypted, and would expose {secrets}", new.place);
-        let advice = "use a new repository with --key-file, or pass --allow-plain";
-        return Err(ApiError::new(ErrorKind::Invalid, text, advice).into());
+        return Err(xsan_api::plain_text_refusal(&new.place, &secrets).into());
     }
     Ok(Some(AllowPlain(is_allowed)))
 }

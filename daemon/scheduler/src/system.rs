@@ -1,13 +1,14 @@
 //! Runs backups with this host's mounts, credentials and key files. It reads snapshots through the daemon's own sockets.
 
 use crate::retention::Retention;
-use crate::runner::{Damage, Destination, Pending, Repository, Runner, Snapshots, Verified};
+use crate::runner::{Destination, Pending, Repository, Runner, Snapshots, Verified};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use xsan_api::client::{Client, ClientError};
+use xsan_api::text::counted;
 use xsan_api::{ApiError, SnapshotInfo, VerifyDepth};
 use xsan_backup::{Background, Backup, Consistency, Depth, List, OnProgress, Place, Progress};
 use xsan_backup_client::{
@@ -237,11 +238,12 @@ impl Repository for OpenRepository {
         })
     }
 
-    fn damage(&self, name: String) -> Pending<'_, Option<Damage>> {
+    fn damage(&self, name: String) -> Pending<'_, Option<String>> {
         self.run(|this| async move {
             let list = this.store.list().await?;
             let backups = list.backups.iter().filter(|it| !list.is_intact(it) && series(it) == Some(&name)).count();
-            Ok((backups > 0).then(|| Damage { backups, verify: this.store.commands.verify() }))
+            let (damaged, verify) = (counted(backups, "earlier backup"), this.store.commands.verify());
+            Ok((backups > 0).then(|| format!("a verification has found damage in {damaged} (see `{verify}`)")))
         })
     }
 

@@ -2,8 +2,7 @@
 
 use raft_meta::{BackupSchedule, MetaState, Name, Transaction};
 use std::collections::BTreeSet;
-use xsan_api::text::names;
-use xsan_api::{ApiError, command, is_tpm_state};
+use xsan_api::{ApiError, command, describe_secrets, is_tpm_state};
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::{AllGuests, AllowPlain, GuestRun, scheduled_volumes};
 use xsan_types::{ErrorKind, VolumeId};
@@ -49,10 +48,7 @@ pub fn was_encrypted(view: &MetaState, original: Option<VolumeId>, recorded: Opt
 /// Names the secret ones of `volumes` and the TPMs of the guests `with_tpm`, if there are any.
 pub fn secrets(view: &MetaState, volumes: impl IntoIterator<Item = VolumeId>, with_tpm: &[String]) -> Option<String> {
     let secret = volumes.into_iter().filter(|id| is_secret(view, *id)).filter_map(|id| view.volume(id));
-    let kind = |id| if view.encrypts(id) { "encrypted" } else { "TPM's" };
-    let volumes = secret.map(|volume| format!("the {} volume {}", kind(volume.id), volume.name));
-    let all = Vec::from_iter(volumes.chain(with_tpm.iter().map(|guest| format!("the TPM of guest {guest}"))));
-    (!all.is_empty()).then(|| names(&Vec::from_iter(all.iter().map(String::as_str))))
+    describe_secrets(secret.map(|volume| (volume.name.as_str(), view.encrypts(volume.id))), with_tpm)
 }
 
 /// The [`secrets`] that a schedule is known to have.
@@ -68,9 +64,6 @@ pub fn refusal(name: &Name, secrets: &str) -> ApiError {
         command!("backup schedule set {} --to PLACE --key-file FILE", name),
         command!("backup schedule set {} --allow-plain", name)
     );
-    ApiError::new(
-        ErrorKind::Invalid,
-        format!("backup schedule {name} has no key file, and does not store {secrets}"),
-        &advice,
-    )
+    let text = format!("backup schedule {name} has no key file, and does not store {secrets}");
+    ApiError::new(ErrorKind::Invalid, text, &advice)
 }

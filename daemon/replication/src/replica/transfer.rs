@@ -59,7 +59,7 @@ impl Runner {
                 received?;
             }
         }
-        let pins = self.pin(&targets.iter().map(|target| &target.attached).collect::<Vec<_>>()).await?;
+        let pins = self.pin(&Vec::from_iter(targets.iter().map(|target| Arc::clone(&target.attached)))).await?;
         let finished = self.update(|view, group, batch| {
             group
                 .transfer

@@ -36,15 +36,9 @@ impl Runner {
         Ok(attached)
     }
 
-    pub(super) async fn pin(&self, volumes: &[&Arc<Attached>]) -> Result<Vec<PinId>> {
-        let mut pins = Vec::new();
-        for &attached in volumes {
-            pins.push(async move {
-                let root = attached.pin(&self.site.member().env).await?.segment.number;
-                Ok::<_, ClusterError>(PinId { volume: attached.id, root })
-            });
-        }
-        try_join_all(pins).await
+    pub(super) async fn pin(&self, volumes: &[Arc<Attached>]) -> Result<Vec<PinId>> {
+        let pins = try_join_all(Vec::from_iter(volumes.iter().map(|it| it.pin(&self.site.member().env)))).await?;
+        Ok(volumes.iter().zip(pins).map(|(it, pin)| PinId { volume: it.id, root: pin.segment.number }).collect())
     }
 
     /// Makes a volume equal to one of its snapshots. A torn one may still have writes in flight, so it is always rolled back.
@@ -84,7 +78,7 @@ impl Runner {
             };
             volumes.push(attached);
         }
-        let pins = if has_diverged { self.pin(&volumes.iter().collect::<Vec<_>>()).await? } else { Vec::new() };
+        let pins = if has_diverged { self.pin(&volumes).await? } else { Vec::new() };
         let kept = self.update(|view, group, batch| {
             if has_diverged {
                 batch.push(name_pins(view, pins.clone(), DIVERGED, serving.member().time().millis)?);

@@ -19,7 +19,7 @@ use xsan_control::backups::snapshots;
 use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
 use xsan_objects::{Listed, Objects, Place, StoreError};
-use xsan_scheduler::{Damage, Destination, Pending, Repository, Retention, Runner, Snapshots, Verified};
+use xsan_scheduler::{Destination, Pending, Repository, Retention, Runner, Snapshots, Verified};
 use xsan_types::{ErrorKind, VolumeId};
 
 const SHARED: &str = "/nas";
@@ -152,7 +152,7 @@ impl Repository for Mounts {
         unreachable!("a simulated host has no guests")
     }
 
-    fn damage(&self, _: String) -> Pending<'_, Option<Damage>> {
+    fn damage(&self, _: String) -> Pending<'_, Option<String>> {
         Box::pin(async { Ok(None) })
     }
 
