@@ -56,7 +56,7 @@ pub struct Listing(BTreeMap<(BackupId, u32), Pack>);
 struct Pack {
     /// By its name.
     bytes: u64,
-    is_whole: bool,
+    is_intact: bool,
 }
 
 impl Listing {
@@ -66,8 +66,8 @@ impl Listing {
         let lists: Vec<Vec<Listed>> = lists.buffer_unordered(SMALL_AT_ONCE).try_collect().await?;
         let pack = |Listed { name, bytes, .. }| {
             let (sender, number, named) = name::parse_pack(&name)?;
-            let is_whole = named == bytes && (TABLE_END..=STORED_PACK_BYTES_MAX).contains(&bytes);
-            Some(((sender, number), Pack { bytes: named, is_whole }))
+            let is_intact = named == bytes && (TABLE_END..=STORED_PACK_BYTES_MAX).contains(&bytes);
+            Some(((sender, number), Pack { bytes: named, is_intact }))
         };
         Ok(Self(without_impostors(repository, lists.concat()).await?.into_iter().filter_map(pack).collect()))
     }
@@ -76,26 +76,26 @@ impl Listing {
     pub fn bytes(&self, sender: BackupId, number: u32) -> Result<u64, Fault> {
         match self.0.get(&(sender, number)) {
             None => Err(Fault::Missing),
-            Some(pack) if !pack.is_whole => Err(Fault::Size),
+            Some(pack) if !pack.is_intact => Err(Fault::Size),
             Some(pack) => Ok(pack.bytes),
         }
     }
 
-    /// Packs that are needed and there as a whole, with their sizes.
+    /// Packs that are needed and intact, with their sizes.
     pub fn there(&self, need: &Need) -> impl Iterator<Item = ((BackupId, u32), u64)> {
         let sender = need.sender;
         let listed =
             need.packs.ranges().iter().flat_map(move |&(first, last)| self.0.range((sender, first)..=(sender, last)));
-        listed.filter(|(_, pack)| pack.is_whole).map(|(&id, pack)| (id, pack.bytes))
+        listed.filter(|(_, pack)| pack.is_intact).map(|(&id, pack)| (id, pack.bytes))
     }
 
-    /// Ranges of packs (first, last) that are needed and not there as a whole. Takes no longer for ranges that are absurdly long.
+    /// Ranges of packs (first, last) that are needed and not intact. Takes no longer for ranges that are absurdly long.
     pub fn missing(&self, need: &Need) -> Vec<(u32, u32)> {
         let mut missing = Vec::new();
         for &(first, last) in need.packs.ranges() {
             let mut next = u64::from(first);
             let end = u64::from(last) + 1;
-            let there = self.0.range((need.sender, first)..=(need.sender, last)).filter(|(_, pack)| pack.is_whole);
+            let there = self.0.range((need.sender, first)..=(need.sender, last)).filter(|(_, pack)| pack.is_intact);
             for number in there.map(|(&(_, number), _)| u64::from(number)).chain([end]) {
                 if next < number {
                     missing.push((next as u32, (number - 1) as u32));

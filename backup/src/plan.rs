@@ -41,17 +41,17 @@ impl Step {
     /// The ranges of the data, cut so that none crosses a multiple of `blocks` in the pack.
     pub fn pieces(&self, blocks: u64) -> Vec<Vec<BlockRange>> {
         let mut pieces = vec![Vec::new()];
-        let mut room = blocks;
+        let mut free = blocks;
         for change in self.changes.iter().filter(|change| change.has_data) {
             let (mut at, end) = (change.range.start.0, change.range.end().0);
             while at < end {
-                if room == 0 {
+                if free == 0 {
                     pieces.push(Vec::new());
-                    room = blocks;
+                    free = blocks;
                 }
-                let count = room.min(end - at);
+                let count = free.min(end - at);
                 pieces.last_mut().expect("there is always one").push(BlockRange { start: Lba(at), count });
-                (at, room) = (at + count, room - count);
+                (at, free) = (at + count, free - count);
             }
         }
         pieces
@@ -85,8 +85,8 @@ impl Planner {
 
     /// Takes what fits of `change`, which loses it, and answers the step that is full by that.
     pub fn take(&mut self, change: &mut Change) -> Option<Step> {
-        let room = if change.has_data { self.pack_blocks - self.step.data_blocks } else { u64::MAX };
-        let count = change.range.count.min(room);
+        let free = if change.has_data { self.pack_blocks - self.step.data_blocks } else { u64::MAX };
+        let count = change.range.count.min(free);
         let range = BlockRange { start: change.range.start, count };
         self.step.changes.push(Change { range, ..*change });
         self.step.data_blocks += if change.has_data { count } else { 0 };

@@ -36,9 +36,9 @@ impl Repository {
 
     async fn store(&self, source: Arc<dyn Source>, new: Backup, on_progress: OnProgress) -> Result<Backup, Error> {
         let blocks = source.bytes() / BLOCK_BYTES;
-        let is_whole = source.bytes().is_multiple_of(BLOCK_BYTES) && blocks <= LBA_END;
+        let is_valid_size = source.bytes().is_multiple_of(BLOCK_BYTES) && blocks <= LBA_END;
         let longest = new.name.len().max(new.snapshot.len()).max(new.label.as_ref().map_or(0, String::len));
-        if !is_whole || longest > TEXT_BYTES_MAX {
+        if !is_valid_size || longest > TEXT_BYTES_MAX {
             return Err(Error::SourceShape);
         }
         let begun = match begin::begin(self, source.bytes(), new).await? {

@@ -3,9 +3,9 @@
 
 use super::Fault;
 use super::codec::{RawClusterId, decode};
+use super::compression::{compress, decompress};
 use super::guard::{Guarded, HEADER_BYTES, Kind, RepositoryKey, SALT_BYTES};
 use super::name::{self, BackupId};
-use super::squeeze::{squeeze, unsqueeze};
 use serde::{Deserialize, Serialize};
 use xsan_types::ClusterId;
 
@@ -109,14 +109,14 @@ pub fn encode(key: &RepositoryKey, guest: &GuestBackup, salt: [u8; SALT_BYTES]) 
     let content = postcard::to_vec(&stored).ok().filter(|content| content.len() <= CONTENT_BYTES_MAX)?;
     let mut object = Guarded::new(key, Kind::Guest, &name::guest(guest.id), salt, content.len());
     // Uncompressed: it may contain a password, and its compressed size would depend on that.
-    object.piece(0, |into| squeeze(&content, false, into));
+    object.piece(0, |into| compress(&content, false, into));
     Some(object.finish())
 }
 
 /// Verifies and parses a stored record.
 pub fn read(key: &RepositoryKey, id: BackupId, mut object: Vec<u8>) -> Result<GuestBackup, Fault> {
     let opened = key.open(Kind::Guest, &name::guest(id), &object)?;
-    parse(id, &unsqueeze(opened.unlock(0, &mut object[HEADER_BYTES..])?, CONTENT_BYTES_MAX)?)
+    parse(id, &decompress(opened.unlock(0, &mut object[HEADER_BYTES..])?, CONTENT_BYTES_MAX)?)
 }
 
 fn parse(id: BackupId, content: &[u8]) -> Result<GuestBackup, Fault> {
@@ -133,14 +133,14 @@ pub fn encode_files(key: &RepositoryKey, id: BackupId, files: &[GuestFile], salt
         return None;
     }
     let mut object = Guarded::new(key, Kind::GuestFiles, &name::guest_files(id), salt, content.len());
-    object.piece(0, |into| squeeze(&content, true, into));
+    object.piece(0, |into| compress(&content, true, into));
     Some(object.finish())
 }
 
 /// Verifies and parses the stored files of a record.
 pub fn read_files(key: &RepositoryKey, id: BackupId, mut object: Vec<u8>) -> Result<Vec<GuestFile>, Fault> {
     let opened = key.open(Kind::GuestFiles, &name::guest_files(id), &object)?;
-    parse_files(&unsqueeze(opened.unlock(0, &mut object[HEADER_BYTES..])?, CONTENT_BYTES_MAX)?)
+    parse_files(&decompress(opened.unlock(0, &mut object[HEADER_BYTES..])?, CONTENT_BYTES_MAX)?)
 }
 
 fn has_valid_size(file: &GuestFile) -> bool {

@@ -1,6 +1,7 @@
 //! Every byte of a repository; the tables stand in docs/format/backup.md. Pure: bytes in, bytes out.
 
 pub mod codec;
+pub mod compression;
 pub mod guard;
 pub mod guest;
 pub mod head;
@@ -10,7 +11,6 @@ pub mod name;
 pub mod pack;
 pub mod part;
 pub mod record;
-pub mod squeeze;
 
 /// The version that is written, of all objects.
 pub const VERSION: u16 = 1;

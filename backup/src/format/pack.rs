@@ -1,8 +1,8 @@
 //! Packs: changed blocks in order of the volume, in pieces that are read one by one, behind a table of their lengths.
 
 use super::codec::Reader;
+use super::compression::{METHOD_BYTES, compress, decompress};
 use super::guard::{Guarded, HEADER_BYTES, Kind, ObjectKey, RepositoryKey, SALT_BYTES, TAG_BYTES};
-use super::squeeze::{SQUEEZED_MORE, squeeze, unsqueeze};
 use super::{Fault, name};
 use crate::format::name::BackupId;
 use std::ops::Range;
@@ -20,7 +20,7 @@ const PLAN_BYTES: usize = 32;
 const TABLE_BYTES: usize = 4 + PIECES_MAX * 4 + PLAN_BYTES;
 /// What must be read of a pack to know where its pieces are.
 pub const TABLE_END: u64 = (HEADER_BYTES + TABLE_BYTES + TAG_BYTES) as u64;
-const STORED_PIECE_BYTES_MAX: usize = SQUEEZED_MORE + PIECE_BYTES + TAG_BYTES;
+const STORED_PIECE_BYTES_MAX: usize = METHOD_BYTES + PIECE_BYTES + TAG_BYTES;
 /// Longest pack as it is stored.
 pub const STORED_PACK_BYTES_MAX: u64 = TABLE_END + (PIECES_MAX * STORED_PIECE_BYTES_MAX) as u64;
 
@@ -39,8 +39,8 @@ impl PackWriter {
     pub fn new(key: &RepositoryKey, id: BackupId, number: u32, salt: [u8; SALT_BYTES], blocks: u64) -> Self {
         assert!((1..=PACK_BLOCKS).contains(&blocks), "a pack of {blocks} blocks");
         let pieces = blocks.div_ceil(PIECE_BLOCKS) as usize;
-        let room = TABLE_END as usize - HEADER_BYTES + pieces * STORED_PIECE_BYTES_MAX;
-        let mut object = Guarded::new(key, Kind::Pack, &name::pack_stem(id, number), salt, room);
+        let capacity = TABLE_END as usize - HEADER_BYTES + pieces * STORED_PIECE_BYTES_MAX;
+        let mut object = Guarded::new(key, Kind::Pack, &name::pack_stem(id, number), salt, capacity);
         object.reserve(TABLE_BYTES);
         Self { object, lengths: Vec::with_capacity(pieces), blocks }
     }
@@ -48,7 +48,7 @@ impl PackWriter {
     /// Adds the next piece: [`PIECE_BYTES`], or what is left for the last one.
     pub fn add(&mut self, blocks: &[u8]) {
         let number = self.lengths.len() as u32 + 1;
-        let length = self.object.piece(number, |into| squeeze(blocks, true, into));
+        let length = self.object.piece(number, |into| compress(blocks, true, into));
         self.lengths.push(length as u32);
     }
 
@@ -117,7 +117,7 @@ impl PackTable {
 
     /// The blocks of a piece, from its stored bytes.
     pub fn piece(&self, number: usize, stored: &mut [u8]) -> Result<Vec<u8>, Fault> {
-        let blocks = unsqueeze(self.key.unlock(number as u32 + 1, stored)?, PIECE_BYTES)?;
+        let blocks = decompress(self.key.unlock(number as u32 + 1, stored)?, PIECE_BYTES)?;
         let expected = (self.blocks - number as u64 * PIECE_BLOCKS).min(PIECE_BLOCKS) * BLOCK_BYTES;
         if blocks.len() as u64 == expected { Ok(blocks) } else { Err(Fault::Value("a length")) }
     }

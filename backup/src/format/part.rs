@@ -1,8 +1,8 @@
 //! Parts of runs: extents, each as the difference to what one would expect, three or four bytes for a changed block.
 
 use super::codec::{Reader, put};
+use super::compression::{METHOD_BYTES, compress, decompress};
 use super::guard::{Guarded, HEADER_BYTES, Kind, RepositoryKey, SALT_BYTES, TAG_BYTES};
-use super::squeeze::{SQUEEZED_MORE, squeeze, unsqueeze};
 use super::{Fault, name};
 use crate::format::name::BackupId;
 use crate::index::{Extent, LBA_END, Place};
@@ -13,8 +13,7 @@ pub const PART_BYTES: usize = 2 << 20;
 /// Longest extent: four varints.
 const EXTENT_BYTES_MAX: usize = 40;
 /// Longest part as it is stored.
-pub const STORED_PART_BYTES_MAX: u64 =
-    (HEADER_BYTES + SQUEEZED_MORE + PART_BYTES + EXTENT_BYTES_MAX + TAG_BYTES) as u64;
+pub const STORED_PART_BYTES_MAX: u64 = (HEADER_BYTES + METHOD_BYTES + PART_BYTES + EXTENT_BYTES_MAX + TAG_BYTES) as u64;
 
 /// No position is greater: sums cannot wrap.
 const POSITION_END: u64 = 1 << 48;
@@ -62,9 +61,9 @@ impl PartWriter {
 
 /// A part as it is stored.
 pub fn encode(key: &RepositoryKey, id: BackupId, number: u32, salt: [u8; SALT_BYTES], extents: &[u8]) -> Vec<u8> {
-    let room = extents.len() + SQUEEZED_MORE + TAG_BYTES;
-    let mut object = Guarded::new(key, Kind::Part, &name::part(id, number), salt, room);
-    object.piece(0, |into| squeeze(extents, true, into));
+    let capacity = extents.len() + METHOD_BYTES + TAG_BYTES;
+    let mut object = Guarded::new(key, Kind::Part, &name::part(id, number), salt, capacity);
+    object.piece(0, |into| compress(extents, true, into));
     object.finish()
 }
 
@@ -88,7 +87,7 @@ impl PartReader {
         senders: Arc<[u32]>,
     ) -> Result<Self, Fault> {
         let opened = key.open(Kind::Part, &name::part(id, number), &object)?;
-        let bytes = unsqueeze(opened.unlock(0, &mut object[HEADER_BYTES..])?, PART_BYTES + EXTENT_BYTES_MAX)?;
+        let bytes = decompress(opened.unlock(0, &mut object[HEADER_BYTES..])?, PART_BYTES + EXTENT_BYTES_MAX)?;
         Ok(Self { bytes, at: 0, end: 0, expected: vec![0; senders.len()], senders })
     }
 

@@ -2,10 +2,10 @@
 
 use super::Fault;
 use super::codec::{Reader, decode, put};
+use super::compression::{compress, decompress};
 use super::guard::{Guarded, HEADER_BYTES, Kind, RepositoryKey, SALT_BYTES, TAG_BYTES};
 use super::name::{self, BackupId};
 use super::part::STORED_PART_BYTES_MAX;
-use super::squeeze::{squeeze, unsqueeze};
 use crate::index::LBA_END;
 use crate::index::needs::{Need, PackSet};
 use std::mem::replace;
@@ -123,7 +123,7 @@ pub fn encode(key: &RepositoryKey, kind: Kind, record: &Record, salt: [u8; SALT_
     object.piece(0, |into| put_summary(&record.backup, into));
     let mut rest = Vec::new();
     put(&mut rest, &(Vec::from_iter(record.runs.iter().map(encode_run)), &record.drafts));
-    object.piece(1, |into| squeeze(&rest, true, into));
+    object.piece(1, |into| compress(&rest, true, into));
     object.finish()
 }
 
@@ -169,7 +169,7 @@ fn read(key: &RepositoryKey, kind: Kind, id: BackupId, mut object: Vec<u8>) -> R
         Root::GivenUp => return Ok(Root::GivenUp),
         Root::Pruned => return Ok(Root::Pruned),
     };
-    let rest = unsqueeze(opened.unlock(1, &mut object[SUMMARY_END as usize..])?, RECORD_BYTES_MAX as usize)?;
+    let rest = decompress(opened.unlock(1, &mut object[SUMMARY_END as usize..])?, RECORD_BYTES_MAX as usize)?;
     let (runs, drafts): (Vec<StoredRun>, _) = decode(&rest)?;
     Ok(Root::Backup(Record { backup, runs: runs.into_iter().map(decode_run).collect::<Result<_, _>>()?, drafts }))
 }
@@ -321,7 +321,7 @@ mod tests {
             let key = key();
             let mut object = Guarded::new(&key, Kind::Root, &name::root(BackupId(5)), [0; SALT_BYTES], 0);
             object.piece(0, |into| put_summary(&record().backup, into));
-            object.piece(1, |into| squeeze(&[&[runs], &rest[..]].concat(), false, into));
+            object.piece(1, |into| compress(&[&[runs], &rest[..]].concat(), false, into));
             if let Ok(Root::Backup(record)) = read_root(&key, BackupId(5), object.finish()) {
                 // It can be written again.
                 encode(&key, Kind::Root, &record, [0; SALT_BYTES]);

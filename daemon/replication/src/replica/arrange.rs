@@ -69,7 +69,7 @@ fn follow_settings(view: &MetaState, batch: &mut Batch, offered: &OfferedVolume,
 }
 
 /// Frees the name of a member.
-fn set_aside(view: &MetaState, volume: VolumeId) -> Result<Command> {
+fn free_name(view: &MetaState, volume: VolumeId) -> Result<Command> {
     let name = format!("{:.40}-old-{}", volume_name(view, volume).unwrap_or_default(), volume.0).parse()?;
     Ok(Command::RenameVolume { volume, name })
 }
@@ -82,7 +82,7 @@ pub(super) fn restore_names(view: &MetaState, group: &Group, point: &Point, batc
     let wrong: Vec<_> =
         names.filter(|(volume, name)| holder(name).is_none_or(|it| it != *volume && is_member(it))).collect();
     for holder in wrong.iter().filter_map(|(_, name)| holder(name)) {
-        batch.push(set_aside(view, holder)?);
+        batch.push(free_name(view, holder)?);
     }
     for (volume, name) in wrong {
         batch.push(Command::RenameVolume { volume, name: name.parse()? });
@@ -118,7 +118,7 @@ impl Runner {
         match view.volume_named(&offered.name).map(|volume| volume.id).filter(|other| Some(*other) != own) {
             // The primary has deleted or renamed it.
             Some(volume) if group.members.values().any(|member| member.volume == volume) => {
-                batch.push(set_aside(view, volume)?);
+                batch.push(free_name(view, volume)?);
             }
             Some(_) => {
                 let message = format!("this site has another volume named {name}, so the replica cannot be created");

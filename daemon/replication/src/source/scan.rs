@@ -108,8 +108,8 @@ impl Scan {
             self.pending = self.compare(left.min(self.window)).await?;
             self.window *= 2;
         }
-        let (mut runs, mut room) = (Vec::new(), CHUNK_BLOCKS);
-        while room > 0
+        let (mut runs, mut free) = (Vec::new(), CHUNK_BLOCKS);
+        while free > 0
             && runs.len() < RUNS_MAX
             && let Some(pending) = self.pending.pop_front()
         {
@@ -120,11 +120,11 @@ impl Scan {
                     continue;
                 }
                 Pending::Changed(blocks) | Pending::Known(Run::Data(blocks)) => {
-                    if blocks > room {
-                        self.pending.push_front(Pending::Known(Run::Data(blocks - room)));
+                    if blocks > free {
+                        self.pending.push_front(Pending::Known(Run::Data(blocks - free)));
                     }
-                    let taken = blocks.min(room);
-                    room -= taken;
+                    let taken = blocks.min(free);
+                    free -= taken;
                     Run::Data(taken)
                 }
                 Pending::Known(run) => run,
@@ -132,7 +132,7 @@ impl Scan {
             self.at += run.blocks();
             runs.push(run);
         }
-        self.window = self.window.min(if room == CHUNK_BLOCKS { WINDOW_BLOCKS.1 } else { WINDOW_BLOCKS.0 });
+        self.window = self.window.min(if free == CHUNK_BLOCKS { WINDOW_BLOCKS.1 } else { WINDOW_BLOCKS.0 });
         Ok(Some((first, runs)))
     }
 

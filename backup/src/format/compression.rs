@@ -1,4 +1,4 @@
-//! Compression that gives way: a byte tells whether LZ4 or the bytes themselves follow.
+//! Optional compression: a byte tells whether LZ4 or the bytes themselves follow.
 
 use super::Fault;
 
@@ -6,14 +6,14 @@ const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 
 /// Bytes that it may add.
-pub const SQUEEZED_MORE: usize = 1;
+pub const METHOD_BYTES: usize = 1;
 /// LZ4 cannot express more for a byte.
 const RATIO_MAX: usize = 255;
 
 /// Appends `bytes` to `into`, compressed if that saves a sixteenth: less is not worth the time of every later reader.
-pub fn squeeze(bytes: &[u8], compress: bool, into: &mut Vec<u8>) {
+pub fn compress(bytes: &[u8], use_lz4: bool, into: &mut Vec<u8>) {
     let start = into.len();
-    if compress {
+    if use_lz4 {
         into.push(LZ4);
         into.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
         let compressed = lz4_flex::block::compress(bytes);
@@ -28,8 +28,8 @@ pub fn squeeze(bytes: &[u8], compress: bool, into: &mut Vec<u8>) {
 }
 
 /// The bytes, of which there are at most `bytes_max`.
-pub fn unsqueeze(squeezed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Fault> {
-    let (&method, rest) = squeezed.split_first().ok_or(Fault::Short)?;
+pub fn decompress(stored: &[u8], bytes_max: usize) -> Result<Vec<u8>, Fault> {
+    let (&method, rest) = stored.split_first().ok_or(Fault::Short)?;
     match method {
         PLAIN if rest.len() <= bytes_max => Ok(rest.to_vec()),
         LZ4 => {
@@ -50,21 +50,21 @@ pub fn unsqueeze(squeezed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Fault> {
 mod tests {
     use super::*;
 
-    fn squeezed(bytes: &[u8], compress: bool) -> Vec<u8> {
+    fn stored(bytes: &[u8], use_lz4: bool) -> Vec<u8> {
         let mut into = Vec::new();
-        squeeze(bytes, compress, &mut into);
+        compress(bytes, use_lz4, &mut into);
         into
     }
 
     #[test]
     fn what_does_not_shrink_stays_as_it_is() {
         let random: Vec<u8> = blake3::Hasher::new().finalize_xof().bytes(9000);
-        assert_eq!(squeezed(&random, true).len(), random.len() + SQUEEZED_MORE);
-        assert!(squeezed(&[7; 9000], true).len() < 100);
-        assert_eq!(squeezed(&[7; 9000], false).len(), 9000 + SQUEEZED_MORE);
+        assert_eq!(stored(&random, true).len(), random.len() + METHOD_BYTES);
+        assert!(stored(&[7; 9000], true).len() < 100);
+        assert_eq!(stored(&[7; 9000], false).len(), 9000 + METHOD_BYTES);
         for bytes in [&random[..], &[7; 9000], &[], &[1]] {
-            for compress in [false, true] {
-                assert_eq!(unsqueeze(&squeezed(bytes, compress), 9000).unwrap(), bytes);
+            for use_lz4 in [false, true] {
+                assert_eq!(decompress(&stored(bytes, use_lz4), 9000).unwrap(), bytes);
             }
         }
     }
@@ -72,11 +72,11 @@ mod tests {
     #[test]
     fn lengths_that_the_input_does_not_justify_are_refused() {
         let bomb = [&[LZ4][..], &(64u32 << 20).to_le_bytes(), &[0x1f; 100]].concat();
-        assert_eq!(unsqueeze(&bomb, 128 << 20), Err(Fault::Value("a length")));
-        assert_eq!(unsqueeze(&squeezed(&[7; 9000], true), 8999), Err(Fault::Value("a length")));
-        assert_eq!(unsqueeze(&squeezed(&[7; 9000], false), 8999), Err(Fault::Value("a length")));
-        assert!(unsqueeze(&[LZ4, 100, 0, 0, 0, 0xff, 0xff], 100).is_err());
-        assert!(unsqueeze(&[9, 1], 100).is_err() && unsqueeze(&[], 100).is_err());
+        assert_eq!(decompress(&bomb, 128 << 20), Err(Fault::Value("a length")));
+        assert_eq!(decompress(&stored(&[7; 9000], true), 8999), Err(Fault::Value("a length")));
+        assert_eq!(decompress(&stored(&[7; 9000], false), 8999), Err(Fault::Value("a length")));
+        assert!(decompress(&[LZ4, 100, 0, 0, 0, 0xff, 0xff], 100).is_err());
+        assert!(decompress(&[9, 1], 100).is_err() && decompress(&[], 100).is_err());
     }
 
     /// Random bytes by counting.
