@@ -122,7 +122,6 @@ pub struct BackupRequested {
     /// The request is fulfilled when an attempt with at least this number succeeds.
     pub attempt: u64,
     /// That attempt had started before the request, so no other one was requested.
-    #[serde(default)]
     pub already_running: bool,
 }
 
@@ -177,13 +176,10 @@ pub struct BackupScheduleInfo {
     /// Consecutive attempts that reported an error.
     pub failures: u32,
     /// It backs up every guest of every host.
-    #[serde(default)]
     pub all_guests: bool,
     /// The guests that it omits.
-    #[serde(default)]
     pub excluded_guests: Vec<String>,
     /// With `all_guests`, the guests that its runs have found.
-    #[serde(default)]
     pub guests: Vec<ScheduledGuestInfo>,
     /// Absent if its backups are not verified.
     pub verification: Option<VerificationInfo>,

@@ -103,7 +103,7 @@ pub struct JobInfo {
 /// The response to a request that continues in the background.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Started {
-    /// Its job. It is absent if nothing is left to do, and below feature version 24.
+    /// Its job. It is absent if nothing is left to do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobInfo>,
 }
@@ -113,7 +113,7 @@ pub struct Started {
 pub struct StartedRemoval {
     /// Whether the device is already removed. Until then, the disk must stay connected.
     pub removed: bool,
-    /// The job that removes it. Below feature version 24 there is none, and the request must be repeated.
+    /// The job that removes it, unless it is already removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobInfo>,
 }
