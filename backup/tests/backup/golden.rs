@@ -55,7 +55,13 @@ pub fn repeated() -> Env {
     Env::new(Arc::new(Repeated { machine, drawn: AtomicU64::new(1) }))
 }
 
-async fn back_up(repository: &Repository, volume: &Volume, snapshot: u64, base: Option<&Kept>) -> Result<Kept, Error> {
+/// With the same date in every run.
+pub async fn back_up(
+    repository: &Repository,
+    volume: &Volume,
+    snapshot: u64,
+    base: Option<&Kept>,
+) -> Result<Kept, Error> {
     let new = Backup { made_at: repeated().wall_millis(), ..new_backup(snapshot, base.map(|base| base.backup.id)) };
     let backup = repository.back_up(Snapshot::new(volume, base.map(|base| &base.volume)), new, quiet()).await?;
     Ok(Kept { backup, volume: volume.clone() })

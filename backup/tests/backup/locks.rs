@@ -388,7 +388,7 @@ async fn modes_only_become_stricter_and_a_wrong_clock_sets_no_lock() {
 
 #[tokio::test]
 async fn a_policy_and_a_receipt_of_version_1_are_read_and_still_written_alike() {
-    use crate::golden::{from_file, repeated, stored, to_file};
+    use crate::golden::{back_up, from_file, repeated, stored, to_file};
     let (bucket, user) = (Bucket::default(), UserKey::new(b"a key"));
     let (objects, env): (Arc<dyn Objects>, _) = (Arc::new(bucket.clone()), repeated());
     bucket.0.now.store(env.wall_millis(), SeqCst);
