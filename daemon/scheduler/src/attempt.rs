@@ -1,6 +1,5 @@
 //! One attempt to run a schedule. An older attempt may still be running on a partitioned host (docs/design/guest-backups.md#schedules).
 
-use crate::all_guests;
 use crate::guests::{self, Detail, Found};
 use crate::meter::Meter;
 use crate::retention::{Retention, label};
@@ -103,12 +102,8 @@ impl<'a> Attempt<'a> {
         Ok(Self { scheduler, member, task, name, schedule: schedule.clone(), repository, meter })
     }
 
-    /// Backs up, and applies the retention.
-    pub(crate) async fn run(self) -> Result<Outcome, ApiError> {
-        let stored = match AllGuests::of(&self.member.view(), self.schedule.id) {
-            Some(all) => Box::pin(all_guests::run(&self, all)).await,
-            None => self.back_up().await,
-        };
+    /// Applies the retention, and adds its errors to the outcome of the backups.
+    pub(crate) async fn conclude(&self, stored: Result<Outcome, ApiError>) -> Result<Outcome, ApiError> {
         // Without a prune after a failure, a shorter retention could not free a full repository.
         if stored.as_ref().is_err_and(|error| error.error_kind() != ErrorKind::Unavailable)
             && let Err(error) = self.prune(false).await
@@ -122,13 +117,11 @@ impl<'a> Attempt<'a> {
             damage.unwrap_or_else(|error| Some(format!("earlier ones cannot be listed: {}", describe(&error))));
         let [damage, unpruned] =
             [damage, unpruned].map(|it| it.map(|text| format!("the backup is complete, but {text}")));
-        Ok((
-            sent_bytes,
-            [damage, of_guests, unpruned].into_iter().flatten().reduce(|all, next| format!("{all}; {next}")),
-        ))
+        let errors = [damage, of_guests, unpruned].into_iter().flatten();
+        Ok((sent_bytes, errors.reduce(|all, next| format!("{all}; {next}"))))
     }
 
-    async fn back_up(&self) -> Result<Outcome, ApiError> {
+    pub(crate) async fn back_up(&self) -> Result<Outcome, ApiError> {
         let sent_bytes = self.complete_interrupted().await?;
         let view = self.member.view();
         let group = self.own_group(&view)?;

@@ -1,10 +1,10 @@
 //! Runs one attempt, and records its outcome. The job runner decides when (docs/design/management.md#jobs).
 
-use crate::attempt::{Attempt, describe};
+use crate::attempt::{Attempt, Outcome, describe};
 use crate::meter::Meter;
 use crate::runner::Runner;
 use crate::scheduler::{Scheduler, Task};
-use crate::{leader, sources, verifier};
+use crate::{all_guests, leader, sources, verifier};
 use futures::FutureExt;
 use raft_meta::{BackupCommand, BackupSchedule, Name};
 use std::panic::AssertUnwindSafe;
@@ -12,11 +12,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::ApiError;
 use xsan_cluster::ClusterError;
-use xsan_cluster::backup_tasks::Verification;
+use xsan_cluster::backup_tasks::{AllGuests, Verification};
 use xsan_cluster::report::BackupProgress;
 use xsan_env::runtime::TaskHandle;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+async fn back_up_and_prune(attempt: Attempt<'_>) -> Result<Outcome, ApiError> {
+    let stored = match AllGuests::of(&attempt.member.view(), attempt.schedule.id) {
+        Some(all) => Box::pin(all_guests::run(&attempt, all)).await,
+        None => attempt.back_up().await,
+    };
+    attempt.conclude(stored).await
+}
 
 impl Scheduler {
     /// Starts to assign the attempts that are due, and to thaw guests.
@@ -59,7 +67,7 @@ impl Scheduler {
 
     async fn back_up(&self, task: Task, name: &Name, schedule: &BackupSchedule) {
         let began = self.member.env.now();
-        let (sent_bytes, error) = match self.attempt(task, name, schedule, Attempt::run).await {
+        let (sent_bytes, error) = match self.attempt(task, name, schedule, back_up_and_prune).await {
             Ok((sent_bytes, fault)) => (Some(sent_bytes), fault),
             Err(error) => (None, Some(error)),
         };
