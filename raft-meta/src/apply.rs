@@ -45,9 +45,6 @@ impl MetaState {
                 self.create_pool(name, *scheme, *failure_domain, *pg_count, *ack, None).map(Outcome::Pool)
             }
             Command::DeletePool { pool } => self.delete_pool(*pool),
-            Command::PlanMove { pool, holes_allowed } => self.plan_move(*pool, *holes_allowed),
-            Command::FinishMove { pool } => self.end_move(*pool, true),
-            Command::CancelMove { pool } => self.end_move(*pool, false),
             Command::PlaceEmptied { pool, map_epoch, device } => self.place_emptied(*pool, *map_epoch, *device),
             Command::RemoveDevice { device } => self.remove_device(*device),
             Command::LoseDevice { device } => self.lose_device(*device),
@@ -71,11 +68,8 @@ impl MetaState {
             Command::Policy(command) => self.change_policies(command),
             Command::Home(command) => self.change_home(command),
             Command::Rebalance(command) => self.rebalance(command),
-            Command::TurnBack { pool } => self.turn_back(*pool),
-            Command::Divert { pool, from, to } => self.divert(*pool, from, to),
             Command::SetAside { devices, epoch } => self.set_aside(devices, *epoch),
             Command::SetMaintenance { node, seconds } => self.set_maintenance(*node, *seconds),
-            Command::RedirectMove { pool } => self.redirect_move(*pool),
             Command::PauseJob { job, paused } => Ok(self.pause(*job, *paused)),
             Command::ChangeRegister { volume, generation, version, token, change } => {
                 let digest = format::command_digest(command);
@@ -85,7 +79,13 @@ impl MetaState {
                 self.note_pins(*volume, change);
                 Ok(outcome)
             }
-            Command::PinCheckpoint { .. }
+            Command::PlanMove { .. }
+            | Command::RedirectMove { .. }
+            | Command::TurnBack { .. }
+            | Command::Divert { .. }
+            | Command::FinishMove { .. }
+            | Command::CancelMove { .. }
+            | Command::PinCheckpoint { .. }
             | Command::UnpinCheckpoint { .. }
             | Command::ShareVolume { .. }
             | Command::SetOnFull { .. }

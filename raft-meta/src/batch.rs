@@ -82,7 +82,7 @@ impl FromIterator<Command> for Batch {
     }
 }
 
-/// A single step without conditions stays a plain command, which older hosts support.
+/// A single step without conditions stays a plain command, which is applied without a copy of the state.
 impl From<Batch> for Command {
     fn from(mut batch: Batch) -> Self {
         match batch.steps.len() {

@@ -18,7 +18,7 @@ use crate::options::{Changes, Target};
 use crate::policies::PolicyCommand;
 use crate::safeguards::SafeguardCommand;
 use crate::snapshots::SnapshotCommand;
-use crate::state::{AckPolicy, NodeState};
+use crate::state::{AckPolicy, MetaState, NodeState};
 use crate::tiers::Tier;
 use crate::trash::TrashCommand;
 use serde::{Deserialize, Serialize};
@@ -429,6 +429,13 @@ impl Command {
             }
             _ => SNAPSHOT_VERSION_UNREPORTED,
         }
+    }
+}
+
+impl MetaState {
+    /// The command that raises the feature version to `version`, which all hosts must support; `None` if it is that high already.
+    pub fn raise_command(&self, version: u16) -> Option<Command> {
+        (version > self.version).then_some(Command::RaiseVersion { version })
     }
 }
 

@@ -4,7 +4,6 @@ use crate::batch::Batch;
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::{COMMAND_BYTES_MAX, encode_command};
-use crate::records::Transaction;
 use crate::state::MetaState;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -84,13 +83,8 @@ impl RegisterClient {
         Self { consensus, before: Vec::new(), after: Vec::new() }
     }
 
-    /// Applies `condition` together with a change. If a record has changed, the change fails as if there were a newer owner.
-    #[must_use]
-    pub fn only_if(self, condition: Transaction) -> Self {
-        self.between(vec![condition.into()], Vec::new())
-    }
-
-    /// As [`RegisterClient::only_if`], with any steps. Those before the change must have no outcome.
+    /// Applies these steps together with a change. Those before it must have no outcome. If a record has changed, the change
+    /// fails as if there were a newer owner.
     #[must_use]
     pub fn between(self, before: Vec<Command>, after: Vec<Command>) -> Self {
         Self { before, after, ..self }

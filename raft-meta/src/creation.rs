@@ -115,7 +115,7 @@ impl Creation {
             }
     }
 
-    /// The command that creates the object. Older hosts support it too.
+    /// The command that creates the object.
     pub fn first_step(&self) -> Command {
         let name = self.name.clone();
         match self.object.clone() {
@@ -143,7 +143,7 @@ impl Creation {
     }
 
     /// The commands that apply the settings, given the state and the outcome after the first step.
-    pub fn further_steps(&self, state: &MetaState, created: &Outcome) -> Vec<Command> {
+    fn further_steps(&self, state: &MetaState, created: &Outcome) -> Vec<Command> {
         let target = match *created {
             Outcome::Volume(volume) => Target::Volume(volume),
             Outcome::Pool(pool) => Target::Pool(pool),

@@ -2,7 +2,7 @@
 
 use crate::attachments::{Attachment, ClientId};
 use crate::error::MetaError;
-use crate::format::{AUTOMATION_SINCE, DEFAULTS_SINCE, OWNERSHIP_SINCE};
+use crate::format::DEFAULTS_SINCE;
 use crate::name::Name;
 use crate::records::{Record, Table, Transaction};
 
@@ -165,13 +165,8 @@ impl Transaction {
 impl MetaState {
     /// Whether every host would enforce the fence of a client.
     pub fn can_fence(&self, client: &ClientId) -> bool {
-        self.version()
-            >= match client.fence() {
-                _ if client.is_reader() => DEFAULTS_SINCE,
-                _ if client.is_process() => AUTOMATION_SINCE,
-                fence if fence.starts_with(ClientId::CERTIFICATE_PREFIX) => OWNERSHIP_SINCE,
-                _ => DEFAULTS_SINCE,
-            }
+        let is_known_exactly = client.is_process() || client.identity().starts_with(ClientId::CERTIFICATE_PREFIX);
+        self.version() >= DEFAULTS_SINCE || (is_known_exactly && !client.is_reader())
     }
 
     /// Whether a client is fenced from a volume or from its name. A record that cannot be decoded fences every client.
@@ -319,7 +314,7 @@ mod tests {
         let (generation, token, change) = (Generation(0), ChangeToken(1), RegisterChange::Retire);
         let retire = Command::ChangeRegister { volume: VOLUME, generation, version: 0, token, change };
         for command in [PUT.into(), retire, Command::RenameVolume { volume: VOLUME, name: name("w") }] {
-            let (mut state, mut older) = (cluster(DEFAULTS_SINCE), cluster(OWNERSHIP_SINCE));
+            let (mut state, mut older) = (cluster(DEFAULTS_SINCE), cluster(DEFAULTS_SINCE - 1));
             assert_eq!(are_fenced(&state, VOLUME), [false, false, false, true, false]);
             state.apply(&command).unwrap();
             let (next, mut unfence) = (create(&mut state, "v"), Transaction::default());

@@ -99,8 +99,6 @@ pub const OWNERSHIP_SINCE: u16 = 25;
 pub const BACKUP_TASKS_SINCE: u16 = 25;
 /// The feature version of pools with several copies in each zone.
 pub const ZONES_SINCE: u16 = 25;
-/// Every leader answers the fetches of an observer.
-pub const FETCH_SINCE: u16 = 25;
 /// The feature version of the records and options behind the safe defaults of release 0.4.0.
 pub const DEFAULTS_SINCE: u16 = 26;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster

@@ -2,10 +2,10 @@
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format::{COMPRESSION_SINCE, HOMES_SINCE, POLICIES_SINCE, RESERVATIONS_SINCE};
+use crate::format::{POLICIES_SINCE, RESERVATIONS_SINCE};
 use crate::homes::HomeCommand;
 use crate::name::Name;
-use crate::options::{Target, put};
+use crate::options::{TERMS, Target, put};
 use crate::sharing::SharedMap;
 use crate::state::{AckPolicy, MetaState};
 use serde::{Deserialize, Serialize};
@@ -29,18 +29,6 @@ pub enum Term {
     MinIops,
     /// Segments are compressed: 1 for LZ4.
     Compress,
-}
-
-impl Term {
-    /// The metadata version that brought it.
-    fn version(self) -> u16 {
-        match self {
-            Self::MaxIops | Self::MaxBandwidth | Self::Burst => POLICIES_SINCE,
-            Self::Pool | Self::Ack => HOMES_SINCE,
-            Self::MinIops => RESERVATIONS_SINCE,
-            Self::Compress => COMPRESSION_SINCE,
-        }
-    }
 }
 
 /// The terms of a policy. What is not there is not limited.
@@ -118,7 +106,8 @@ impl PolicyCommand {
     pub(crate) fn version(&self) -> u16 {
         match self {
             Self::Create { terms, .. } | Self::Change { terms, .. } => {
-                terms.keys().map(|term| term.version()).fold(POLICIES_SINCE, u16::max)
+                let used = TERMS.iter().filter(|(_, term)| terms.contains_key(term));
+                used.map(|(tag, _)| tag.definition().since).fold(POLICIES_SINCE, u16::max)
             }
             Self::SetReservable { .. } | Self::CreateVolume { .. } => RESERVATIONS_SINCE,
             Self::Delete { .. } | Self::OfPool { .. } | Self::OfVolume { .. } => POLICIES_SINCE,

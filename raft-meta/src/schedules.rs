@@ -34,9 +34,9 @@ pub enum NewSchedule {
 }
 
 impl NewSchedule {
-    /// The command that sets it and changes `records`, both or neither. Without records, older hosts know the command too.
+    /// The command that sets it and changes `records`, both or neither.
     pub fn with(self, records: Transaction) -> Command {
-        if records.is_empty() { self.alone() } else { Command::SetSchedule { schedule: self, records } }
+        Command::SetSchedule { schedule: self, records }
     }
 
     fn alone(self) -> Command {

@@ -139,12 +139,9 @@ pub enum SnapshotCommand {
 }
 
 impl MetaState {
-    /// The command that deletes a snapshot unless it is mapped. At older feature versions only the caller checks that.
+    /// The command that deletes a snapshot unless it is mapped.
     pub fn delete_snapshot_command(&self, volume: VolumeId, name: Name, now_millis: u64) -> SnapshotCommand {
-        match self.version >= crate::format::MAPPINGS_SINCE {
-            true => SnapshotCommand::DeleteUnmapped { volume, name, now_millis },
-            false => SnapshotCommand::Delete { volume, name, now_millis },
-        }
+        SnapshotCommand::DeleteUnmapped { volume, name, now_millis }
     }
 
     fn is_mapped(&self, volume: VolumeId, name: &Name) -> bool {

@@ -45,7 +45,7 @@ impl MetaState {
 }
 
 impl Transaction {
-    /// Sets the time zone of a schedule. If it is unchanged, nothing is added, so that schedules in UTC work with older hosts.
+    /// Sets the time zone of a schedule. If it is unchanged, nothing is added.
     pub fn set_time_zone(&mut self, view: &MetaState, schedule: ScheduleId, name: Option<&str>) {
         let (volume, key) = schedule.key();
         match name {

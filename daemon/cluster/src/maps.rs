@@ -3,7 +3,6 @@
 use crate::peers::Peers;
 use crate::revisions::{Observation, Tracker};
 use lsm_block::store::Revisions;
-use raft_meta::format::{SAFEGUARDS_SINCE, SCALE_SINCE};
 use raft_meta::{Classes, Pool};
 use raft_meta::{MetaState, Name, Node, NodeState, UnprotectedWrites};
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,8 +52,8 @@ impl Maps {
     }
 
     /// Whether all nodes announce the changes of their devices (docs/design/hosts.md#reports). Otherwise they must be polled.
-    pub fn nodes_announce(&self, view: &MetaState) -> bool {
-        self.peers.own().is_some() && view.version() >= SCALE_SINCE
+    pub fn nodes_announce(&self, _view: &MetaState) -> bool {
+        self.peers.own().is_some()
     }
 
     fn is_online(&self, node: &Node, device: DeviceId, absent: &BTreeSet<DeviceId>) -> bool {
@@ -212,10 +211,9 @@ impl Maps {
     }
 }
 
-/// Whether a pool writes stand-ins: not before every host can read them.
+/// Whether the writes of a pool wait for space for their stand-ins.
 pub fn stand_ins(view: &MetaState, pool: PoolId) -> StandIns {
     match view.unprotected_writes(pool) {
-        _ if view.version() < SAFEGUARDS_SINCE => StandIns::Off,
         UnprotectedWrites::Allow => StandIns::IfSpace,
         UnprotectedWrites::Wait => StandIns::Required,
     }

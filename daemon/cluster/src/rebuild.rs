@@ -18,7 +18,6 @@ struct OrderFields {
     segment_bytes: u64,
     missing: Vec<ShardIndex>,
     epoch: Epoch,
-    #[serde(default)]
     gives_way: bool,
 }
 
@@ -45,7 +44,7 @@ impl Request for Rebuild {
     type Response = Rebuilt;
 }
 
-/// A helper on another host. An older release refuses every order.
+/// A helper on another host.
 pub struct RemoteHelper(pub Arc<Peer>);
 
 impl Helper for RemoteHelper {
@@ -67,12 +66,5 @@ mod tests {
         assert_eq!(serde_json::to_string(&read).expect("JSON"), request);
         let answer = Rebuilt(Filled { missing: vec![ShardIndex(5)], gives_way: true });
         assert_eq!(serde_json::to_string(&answer).expect("JSON"), r#"{"missing":[5],"gives_way":true}"#);
-    }
-
-    #[test]
-    fn an_order_that_does_not_say_whether_to_give_way_is_understood() {
-        let request = r#"{"segment":{"volume":7,"generation":2,"number":9,"pg":{"pool":1,"index":3}},"segment_bytes":4096,"missing":[1],"epoch":12}"#;
-        let Rebuild(order) = serde_json::from_str(request).expect("an order");
-        assert!(!order.gives_way);
     }
 }

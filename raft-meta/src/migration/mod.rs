@@ -1,5 +1,5 @@
-//! Compatibility with older releases: their snapshots, their log entries, and the commands that they understand while they
-//! are members of the cluster (docs/design/metadata.md#feature-versions). Golden files of every version are in `tests/golden`.
+//! Reads the snapshots of older releases, and replays the commands that only their logs contain
+//! (docs/design/metadata.md#feature-versions). Golden files of every version are in `tests/golden`.
 
 mod moves;
 mod options;
@@ -7,30 +7,13 @@ pub(crate) mod snapshot;
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format::{self, OPTIONS_SINCE, SAFEGUARDS_SINCE, TURN_BACK_SINCE};
+use crate::format;
 use crate::register::Writer;
-use crate::safeguards::SafeguardCommand;
 use crate::state::MetaState;
 use xsan_types::RegisterChange;
 
 impl MetaState {
-    /// The command that raises the feature version to `version`, which all hosts must support; `None` if there is nothing to
-    /// raise. Hosts older than version 19 get a command of their own version.
-    pub fn raise_command(&self, version: u16) -> Option<Command> {
-        match version {
-            _ if version <= self.version => None,
-            OPTIONS_SINCE.. => Some(Command::RaiseVersion { version }),
-            SAFEGUARDS_SINCE => Some(Command::Safeguard(SafeguardCommand::Enable)),
-            TURN_BACK_SINCE => {
-                // On a pool that is not rebalancing, it changes only the version.
-                let pool = self.pools.values().min_by_key(|pool| pool.next.is_some())?;
-                Some(Command::TurnBack { pool: pool.id })
-            }
-            _ => None,
-        }
-    }
-
-    /// Applies a command that only older releases propose, or that is proposed only while they are members.
+    /// Applies a command that no supported release proposes.
     pub(crate) fn apply_legacy(&mut self, command: &Command) -> Result<Outcome, MetaError> {
         let (volume, generation, version, token, change) = match *command {
             Command::PinCheckpoint { volume, generation, version, token } => {
@@ -39,6 +22,12 @@ impl MetaState {
             Command::UnpinCheckpoint { volume, generation, version, token, segment } => {
                 (volume, generation, version, token, RegisterChange::Unpin(vec![segment.number]))
             }
+            Command::PlanMove { pool, holes_allowed } => return self.plan_move(pool, holes_allowed),
+            Command::RedirectMove { pool } => return self.redirect_move(pool),
+            Command::TurnBack { pool } => return self.turn_back(pool),
+            Command::Divert { pool, ref from, ref to } => return self.divert(pool, from, to),
+            Command::FinishMove { pool } => return self.end_move(pool, true),
+            Command::CancelMove { pool } => return self.end_move(pool, false),
             _ => return self.apply_legacy_option(command),
         };
         let digest = format::command_digest(command);

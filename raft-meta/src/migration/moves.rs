@@ -1,7 +1,7 @@
 //! The four commands that plan moves before feature version 19 (docs/design/placement.md#older-feature-versions).
 //! Each adds one complete table.
 //!
-//! Frozen: they are in stored logs, and hosts of older releases must compute the same state from them.
+//! Frozen: they are in stored logs, which must always give the same state.
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
@@ -21,7 +21,7 @@ const TURNS_BACK_MAX: usize = 10;
 const DIVERSIONS_MAX: usize = 8;
 
 impl MetaState {
-    /// The older command that comes closest to `wanted`.
+    /// The older command that comes closest to `wanted`. The simulator needs it to begin the moves that an upgrade must continue.
     pub(crate) fn legacy_plan(&self, pool: &Pool, wanted: Rebalance) -> Option<Command> {
         let Rebalance { pool: id, full: from, available: to, .. } = wanted;
         let is_out =
@@ -37,7 +37,7 @@ impl MetaState {
         }
     }
 
-    pub(crate) fn plan_move(&mut self, id: PoolId, holes_allowed: bool) -> Result<Outcome, MetaError> {
+    pub(super) fn plan_move(&mut self, id: PoolId, holes_allowed: bool) -> Result<Outcome, MetaError> {
         let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
         if pool.next.is_some() {
             return Err(MetaError::Moving);
@@ -54,7 +54,7 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn redirect_move(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
+    pub(super) fn redirect_move(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
         let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
         // Used all the same: from now on all hosts know it (docs/design/metadata.md#feature-versions).
         let Some(next) = pool.next.clone() else { return Ok(Outcome::Done) };
@@ -86,7 +86,7 @@ impl MetaState {
         Some(turn_back(&self.topology().ok()?, next, &before, &emptied, &returned)).filter(|turned| turned != &**next)
     }
 
-    pub(crate) fn turn_back(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
+    pub(super) fn turn_back(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
         let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
         let Some((next, turned)) = pool.next.clone().zip(self.turned_back(pool)) else { return Ok(Outcome::Done) };
         for (device, former) in self.former_positions.get_mut(&id).into_iter().flatten() {
@@ -99,7 +99,7 @@ impl MetaState {
     }
 
     /// The places of a pool that moves, as [`crate::Command::Divert`] would leave them; `None`: as they are.
-    pub fn diverted(&self, pool: &Pool, from: &BTreeSet<DeviceId>, to: &BTreeSet<DeviceId>) -> Option<PgTable> {
+    fn diverted(&self, pool: &Pool, from: &BTreeSet<DeviceId>, to: &BTreeSet<DeviceId>) -> Option<PgTable> {
         let (next, before) = (pool.next.as_ref()?, self.tables_before(pool));
         if from.is_empty() || before.len() > DIVERSIONS_MAX {
             return None;
@@ -113,7 +113,7 @@ impl MetaState {
             .filter(|diverted| diverted != &**next)
     }
 
-    pub(crate) fn divert(
+    pub(super) fn divert(
         &mut self,
         id: PoolId,
         from: &BTreeSet<DeviceId>,

@@ -4,30 +4,13 @@ use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::OPTIONS_SINCE;
 use crate::limits::OnFull;
-use crate::options::{Changes, ON_FULL, QUOTA, REBUILD_AFTER, SHARED, Tag, Target, UNPROTECTED_WRITES};
+use crate::options::{Changes, ON_FULL, QUOTA, REBUILD_AFTER, SHARED, Target, UNPROTECTED_WRITES};
 use crate::safeguards::SafeguardCommand;
 use crate::state::MetaState;
 use crate::unprotected::UnprotectedWrites;
 use xsan_types::PoolId;
 
 impl MetaState {
-    /// The commands that make `changes`: one [`Command::SetOptions`], or the older commands while older hosts may be members.
-    pub fn option_commands(&self, target: Target, changes: Changes) -> Vec<Command> {
-        if changes.is_empty() {
-            return Vec::new();
-        }
-        let is_old = self.version < OPTIONS_SINCE && changes.keys().all(|tag| tag.definition().since < OPTIONS_SINCE);
-        let old = || match self.change_of_terms(&target, &changes) {
-            Some(command) => Some(vec![command.into()]),
-            None => changes.iter().map(|(tag, value)| legacy_command(&target, *tag, *value)).collect(),
-        };
-        is_old.then(old).flatten().unwrap_or_else(|| {
-            // The version is raised first, because a refused command stays in the log without raising it.
-            let command = Command::SetOptions { target, changes };
-            self.raise_command(command.version()).into_iter().chain([command]).collect()
-        })
-    }
-
     /// Applies the old command of an option. Any other command changes nothing but the version.
     pub(super) fn apply_legacy_option(&mut self, command: &Command) -> Result<Outcome, MetaError> {
         let (target, tag, value) = match *command {
@@ -80,22 +63,4 @@ impl MetaState {
         self.waiting_pools = pools.clone().filter(|id| self.flag(Target::Pool(*id), ON_FULL)).collect();
         self.safeguards.protected_pools = pools.filter(|id| self.flag(Target::Pool(*id), UNPROTECTED_WRITES)).collect();
     }
-}
-
-/// The old command that sets an option of a volume or pool.
-fn legacy_command(target: &Target, tag: Tag, value: Option<u64>) -> Option<Command> {
-    let number = value.or(tag.definition().default).unwrap_or(0);
-    Some(match (target, tag) {
-        (&Target::Volume(volume), SHARED) => Command::ShareVolume { volume, shared: number != 0 },
-        (&Target::Volume(volume), QUOTA) => Command::SetQuota { volume, bytes: value },
-        (&Target::Pool(pool), ON_FULL) => {
-            Command::SetOnFull { pool, on_full: if number == 0 { OnFull::Error } else { OnFull::Wait } }
-        }
-        (&Target::Pool(pool), REBUILD_AFTER) => Command::SetRebuildAfter { pool, seconds: number.try_into().ok()? },
-        (&Target::Pool(pool), UNPROTECTED_WRITES) => {
-            let to = if number == 0 { UnprotectedWrites::Allow } else { UnprotectedWrites::Wait };
-            Command::Safeguard(SafeguardCommand::SetUnprotectedWrites { pool, to })
-        }
-        _ => return None,
-    })
 }

@@ -6,7 +6,7 @@ mod value;
 pub use table::*;
 pub use value::{Kind, parse_percent};
 
-use crate::command::Outcome;
+use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::name::Name;
 use crate::policies::{PolicyCommand, Term, Terms};
@@ -34,20 +34,21 @@ impl Tag {
         TABLE.iter().find(|option| option.tag == self).expect("every tag comes from the table")
     }
 
-    /// The term that stores it, for the policy options that are older than version 19.
     fn term(self) -> Option<Term> {
-        Some(match self {
-            MAX_IOPS => Term::MaxIops,
-            MAX_BANDWIDTH => Term::MaxBandwidth,
-            BURST => Term::Burst,
-            POOL => Term::Pool,
-            ACK => Term::Ack,
-            MIN_IOPS => Term::MinIops,
-            COMPRESS => Term::Compress,
-            _ => return None,
-        })
+        TERMS.into_iter().find_map(|(tag, term)| (tag == self).then_some(term))
     }
 }
+
+/// The policy options that are older than version 19, and the terms that store them.
+pub(crate) const TERMS: [(Tag, Term); 7] = [
+    (MAX_IOPS, Term::MaxIops),
+    (MAX_BANDWIDTH, Term::MaxBandwidth),
+    (BURST, Term::Burst),
+    (POOL, Term::Pool),
+    (ACK, Term::Ack),
+    (MIN_IOPS, Term::MinIops),
+    (COMPRESS, Term::Compress),
+];
 
 /// A row of [`TABLE`].
 #[derive(Debug)]
@@ -150,6 +151,16 @@ impl MetaState {
         self.option(target, tag).is_some_and(|value| value != 0)
     }
 
+    /// The commands that make `changes`.
+    pub fn option_commands(&self, target: Target, changes: Changes) -> Vec<Command> {
+        if changes.is_empty() {
+            return Vec::new();
+        }
+        // The version is raised first, because a refused command stays in the log without raising it.
+        let command = Command::SetOptions { target, changes };
+        self.raise_command(command.version()).into_iter().chain([command]).collect()
+    }
+
     /// Refuses an object that does not exist, and an option of another scope.
     pub(crate) fn check_option(&self, target: &Target, tag: Tag) -> Result<(), MetaError> {
         match target {
@@ -164,8 +175,9 @@ impl MetaState {
     pub(crate) fn set_options(&mut self, target: &Target, changes: &Changes) -> Result<Outcome, MetaError> {
         changes.keys().try_for_each(|tag| self.check_option(target, *tag))?;
         self.check_encryption(target, changes)?;
-        if let Some(command) = self.change_of_terms(target, changes) {
-            self.change_policies(&command)?;
+        if let Target::Policy(name) = target {
+            let terms = changed_terms(self.policies.named.get(name).cloned().unwrap_or_default(), changes);
+            self.change_policies(&PolicyCommand::Change { name: name.clone(), terms })?;
         }
         if let (Target::Volume(id), Some(Some(1..))) = (target, changes.get(&ENCRYPT)) {
             self.start_encryption(*id);
@@ -175,13 +187,6 @@ impl MetaState {
         }
         self.export_options(target);
         Ok(Outcome::Done)
-    }
-
-    /// The command that applies `changes` to the terms of a policy; `None` if the target is no policy.
-    pub(crate) fn change_of_terms(&self, target: &Target, changes: &Changes) -> Option<PolicyCommand> {
-        let Target::Policy(name) = target else { return None };
-        let terms = changed_terms(self.policies.named.get(name).cloned().unwrap_or_default(), changes);
-        Some(PolicyCommand::Change { name: name.clone(), terms })
     }
 
     /// Deletes the options of an object that is deleted.

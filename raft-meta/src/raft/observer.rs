@@ -3,7 +3,6 @@
 //! An *observer* is a second core with the replica's id. It stores nothing, so it never acknowledges, votes or leads. It fetches
 //! committed entries from the leader, and has the replica's requests until the write is done.
 
-use crate::format::FETCH_SINCE;
 use crate::raft::core::{Core, Stored};
 use crate::raft::elections::Guard;
 use crate::raft::entry::ReplicaId;
@@ -96,7 +95,7 @@ impl Core {
         self.node.mut_store().cut(after);
         let fetched = Some((self.lead, after));
         let is_due = observer.fetched != fetched || observer.ticks_since_fetch >= self.ticks.resend;
-        if let Some(leader) = leader.filter(|_| is_due && self.machine.state.version() >= FETCH_SINCE) {
+        if let Some(leader) = leader.filter(|_| is_due) {
             *observer = Observer { fetched, ticks_since_fetch: 0 };
             self.send(leader, Body::Fetch { after });
         }

@@ -59,9 +59,22 @@ fn every_option_has_its_own_tag_and_name_and_reads_back_its_default() {
 }
 
 #[test]
-fn options_are_set_with_the_old_commands_until_the_version_is_raised_and_the_result_is_the_same() {
+fn the_commands_of_older_releases_set_the_same_options() {
     let (mut old, mut new) = (cluster(), cluster());
-    assert!(set_all(&mut old).iter().all(|command| command.version() < 19));
+    let terms = options::changed_terms(Terms::new(), &settings(&old)[2].1);
+    for command in [
+        Command::ShareVolume { volume: VOLUME, shared: true },
+        Command::SetQuota { volume: VOLUME, bytes: Some(GIB) },
+        Command::SetOnFull { pool: POOL, on_full: OnFull::Wait },
+        Command::SetRebuildAfter { pool: POOL, seconds: 90 },
+        Command::Safeguard(raft_meta::SafeguardCommand::SetUnprotectedWrites {
+            pool: POOL,
+            to: UnprotectedWrites::Wait,
+        }),
+        PolicyCommand::Change { name: name("gold"), terms }.into(),
+    ] {
+        ask(&mut old, command).unwrap();
+    }
     let (read, _) = format::decode_snapshot(&format::encode_snapshot(&old, 1)).unwrap();
     assert_eq!((read.version(), &read), (18, &old));
 
@@ -74,17 +87,14 @@ fn options_are_set_with_the_old_commands_until_the_version_is_raised_and_the_res
 }
 
 #[test]
-fn a_reset_option_has_its_default_in_every_version() {
-    for raise in [None, Some(RAISE)] {
-        let mut state = cluster();
-        raise.map(|raise| ask(&mut state, raise).unwrap());
-        set_all(&mut state);
-        for (target, changes) in settings(&state) {
-            for command in state.option_commands(target.clone(), changes.keys().map(|tag| (*tag, None)).collect()) {
-                ask(&mut state, command).unwrap();
-            }
-            assert!(target.scope().options().all(|option| state.option(target.clone(), option.tag) == option.default));
+fn a_reset_option_has_its_default() {
+    let mut state = cluster();
+    set_all(&mut state);
+    for (target, changes) in settings(&state) {
+        for command in state.option_commands(target.clone(), changes.keys().map(|tag| (*tag, None)).collect()) {
+            ask(&mut state, command).unwrap();
         }
+        assert!(target.scope().options().all(|option| state.option(target.clone(), option.tag) == option.default));
     }
 }
 
@@ -146,9 +156,9 @@ fn a_refused_change_sets_nothing_and_options_are_deleted_with_their_object() {
 }
 
 #[test]
-fn the_version_is_raised_by_one_command_that_the_oldest_host_knows() {
+fn the_version_is_raised_by_one_command() {
     let state = cluster();
-    for version in 17..=FEATURE_VERSION {
+    for version in 19..=FEATURE_VERSION {
         let mut raised = state.clone();
         ask(&mut raised, state.raise_command(version).unwrap()).unwrap();
         assert_eq!((raised.version(), &raised.pools, raised.raise_command(version)), (version, &state.pools, None));

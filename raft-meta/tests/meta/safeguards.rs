@@ -25,7 +25,7 @@ fn a_suspect_volume_keeps_its_first_reason_until_it_is_cleared_or_deleted() {
 #[test]
 fn a_kind_of_client_can_be_fenced_from_the_version_at_which_all_hosts_enforce_it() {
     let kinds = [("b:1:2:3", 24), ("tcp/10.0.0.1,client=app#0", 25), ("tcp/10.0.0.1#0", 26), ("ro/b:1:2:3", 26)];
-    for version in 23..=26 {
+    for version in 25..=26 {
         let state = state_after(&[whole_cluster(), vec![Command::RaiseVersion { version }]].concat());
         for (key, since) in kinds {
             let client = ClientId { node: Some(NodeId(1)), key: key.into() };

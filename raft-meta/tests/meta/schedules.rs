@@ -1,7 +1,7 @@
 //! A schedule changes together with its records.
 
 use crate::support::{VOLUME, name, state_after, whole_cluster};
-use raft_meta::format::{BACKUP_SCHEDULES_SINCE, CLOCKS_SINCE, encode_command};
+use raft_meta::format::{CLOCKS_SINCE, encode_command};
 use raft_meta::{
     BackupCommand, BackupSettings, MetaState, NewSchedule, Record, Schedule, ScheduleId, Table, Transaction,
 };
@@ -52,9 +52,8 @@ fn a_schedule_and_its_guest_are_set_and_removed_together_or_not_at_all() {
 }
 
 #[test]
-fn only_a_schedule_with_records_needs_version_24_and_it_has_the_documented_bytes() {
+fn a_schedule_with_records_has_the_documented_bytes() {
     let mut state = state_after(&whole_cluster());
-    assert_eq!(backups(7, 60).with(Transaction::default()).version(), BACKUP_SCHEDULES_SINCE);
     let bytes = encode_command(&backups(7, 60).with(guest(&state, 7, 1)));
     let schedule = b"\x01\x00\x36\x01\x01s\x07\x01\x01\x02/a\x01r\x00\x3c\x01\x02\x03\x04\x00\x05";
     assert_eq!(bytes, [&schedule[..], &b"\x01\x00\x09\x0800000007\x00\x01\x01\x01"[..]].concat());

@@ -123,7 +123,6 @@ fn a_locked_snapshot_is_deleted_by_nobody_before_its_date() {
 fn a_deletion_that_is_overtaken_by_a_mapping_is_refused() {
     use raft_meta::{Attachment, AttachmentChange, ClientId, format};
     let mut state = with_snapshot("first");
-    assert_eq!(state.delete_snapshot_command(VOLUME, name("first"), 7), delete("first", 7), "for older hosts");
     state.apply(&Command::RaiseVersion { version: 24 }).unwrap();
     let command = Command::Snapshot(state.delete_snapshot_command(VOLUME, name("first"), 7));
     let written = || format::encode_frame(1, &[format::encode_command(&command)]);

@@ -34,7 +34,7 @@ const PING_FOR: Duration = Duration::from_secs(1);
 /// The clock in a slower answer is too inexact.
 const CLOCK_WITHIN: Duration = Duration::from_secs(3);
 
-/// An older release refuses a probe, but only after it has received all of it.
+/// A peer refuses [`DISCARD`] only after it has received all of it.
 pub(super) fn is_answer(answer: &Result<Vec<u8>, CallError>) -> bool {
     matches!(answer, Ok(_) | Err(CallError::NotOffered))
 }
@@ -143,12 +143,11 @@ impl LinkProber {
         }
     }
 
-    /// Records the clock in the answer to a probe. An older release returns the zeros that it was sent.
+    /// Records the clock in the answer to a probe.
     fn read_clock(&self, peer: NodeId, answer: &[u8], began: Moment) {
         let at = self.member.env.now();
-        let millis = answer.first_chunk::<8>().map_or(0, |clock| u64::from_le_bytes(*clock));
-        if millis > 0 && at.since(began) <= CLOCK_WITHIN {
-            self.links.monitor().set_clock(peer, Reading { millis, at });
+        if let Some(clock) = answer.first_chunk().filter(|_| at.since(began) <= CLOCK_WITHIN) {
+            self.links.monitor().set_clock(peer, Reading { millis: u64::from_le_bytes(*clock), at });
         }
     }
 

@@ -2,7 +2,6 @@
 
 use super::WaitCause;
 use lsm_block::{Health, Volume as Engine, VolumeStatus};
-use raft_meta::format::COMPACTION_SINCE;
 use raft_meta::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -181,8 +180,8 @@ impl Space {
     }
 
     /// Whether the volume should have an owner that reclaims its garbage.
-    pub fn needs_cleaning(&self, view: &MetaState) -> bool {
-        !self.is_settled && view.version() >= COMPACTION_SINCE
+    pub fn needs_cleaning(&self, _view: &MetaState) -> bool {
+        !self.is_settled
     }
 
     /// What is stored, known not to be live, and needed by no snapshot.
