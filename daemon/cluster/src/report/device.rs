@@ -9,6 +9,7 @@ use xsan_wire::node::{DeviceStatus, has_room};
 
 /// A device.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct DeviceReport {
     /// Which.
     pub id: DeviceId,
@@ -23,13 +24,10 @@ pub struct DeviceReport {
     /// It takes no more writes, or cannot be read.
     pub failed: bool,
     /// The file system that it lies in as a file is full.
-    #[serde(default)]
     pub lacks_room: bool,
-    /// Its disk has no volatile write cache. Older releases do not report it.
-    #[serde(default)]
+    /// Its disk has no volatile write cache.
     pub write_through: Option<bool>,
     /// What was asked of it.
-    #[serde(default)]
     pub io: DeviceIo,
 }
 
@@ -73,6 +71,7 @@ pub(super) fn device_report(node: &Node, status: &DeviceStatus) -> DeviceReport 
 
 /// The progress of the backfill from a device. Travels as JSON: fields are added, never changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct BackfillReport {
     /// The pool that moves.
     pub pool: PoolId,
@@ -89,13 +88,12 @@ pub struct BackfillReport {
     /// Why it does not go on.
     pub waits_for: Option<String>,
     /// Volumes with rows on the device that only their owner can seal.
-    #[serde(default)]
     pub open_volumes: BTreeSet<VolumeId>,
-    /// Bytes a second that it has sent lately; 0: not known. Older hosts do not report it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Bytes a second that it has sent lately; 0: not known.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub recent_rate: Option<u64>,
     /// The seconds that its slowest target still needs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub eta_seconds: Option<u64>,
 }
 

@@ -25,7 +25,7 @@ pub struct FaultReport {
     pub seconds: u64,
 }
 
-/// What a host knows of its links. Empty from a release that does not probe them.
+/// What a host knows of its links.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkReport {
     /// Peers with which it exchanges no data, including those that are dead.
@@ -116,7 +116,7 @@ pub struct FrozenGuest {
     pub cause: String,
     /// The file that records the freeze.
     pub record: String,
-    /// The command that thaws it. Older releases know only libvirt, and do not send it.
+    /// The command that thaws it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub thaw: Option<String>,
 }

@@ -1,6 +1,6 @@
 //! What processes report about themselves, and the [`Facts`] of a cluster that are gathered from these reports on request.
 //!
-//! Reports travel between nodes as JSON: fields are added, never changed.
+//! Reports travel between nodes as JSON: fields are added, never changed. A field that the sender lacks has its default.
 
 mod cache;
 mod clients;
@@ -82,145 +82,131 @@ impl NodeFacts {
 
 /// What a process says of itself. Travels between nodes as JSON: fields are added, never changed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct NodeReport {
     /// The newest version of the metadata that it knows (docs/design/metadata.md#feature-versions).
-    #[serde(default)]
     pub metadata_version: u16,
-    /// The version and commit of its program. Release 8acb475 and older report none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The version and commit of its program.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// The TCP clients that it has recently refused for lack of a grant.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<RefusedClient>,
     /// Where it serves NBD to clients of its host.
-    #[serde(default)]
     pub nbd_socket: Option<std::path::PathBuf>,
-    /// Where it serves NBD over TCP. Older releases report none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Where it serves NBD over TCP.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub nbd_tcp: Option<std::net::SocketAddr>,
     /// Its devices.
     pub devices: Vec<DeviceReport>,
     /// Volumes that it serves.
     pub volumes: BTreeMap<VolumeId, VolumeReport>,
     /// Volumes that it is taking over or handing over.
-    #[serde(default)]
     pub taking: BTreeSet<VolumeId>,
     /// Volumes that it is opening or closing, for any reason.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub in_transition: BTreeSet<VolumeId>,
     /// The tokens of incomplete volumes whose writers run on its host (docs/design/ownership.md#incomplete-volumes).
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub writers: BTreeSet<u64>,
     /// Take-overs that are late, and what they have last waited for.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub take_overs_waiting: BTreeMap<VolumeId, String>,
     /// What it did.
     pub counters: ProcessCounters,
     /// Its clients that use a volume without a connection (docs/design/ownership.md#clients).
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub disconnected: BTreeMap<VolumeId, Vec<DisconnectedClient>>,
     /// Disconnected processes whose volume one of its clients has written to. They may have exited.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub write_conflicts: Vec<WriteConflict>,
     /// The number of its read-only connections to each volume. It need not serve that volume (docs/design/ownership.md#owners).
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub readers: BTreeMap<VolumeId, usize>,
     /// The clients that it has refused, and that may still need their volume.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub locked_out: Vec<LockedOut>,
     /// Clients that may not write, because others do.
-    #[serde(default)]
     pub kept_out: Vec<KeptOut>,
     /// What its devices copy to other ones.
-    #[serde(default)]
     #[serde(rename = "carries")]
     pub backfills: Vec<BackfillReport>,
     /// Service addresses, of volumes that it serves or was asked to serve.
-    #[serde(default)]
     pub addresses: BTreeMap<VolumeId, AddressReport>,
     /// Disks that it should serve and cannot.
-    #[serde(default)]
     pub unopened: Vec<UnopenedDisk>,
     /// What it knows of volumes' redundancy.
-    #[serde(default)]
     pub findings: Vec<Finding>,
     /// Pools that fill, if it leads.
-    #[serde(default)]
     pub growths: BTreeMap<PoolId, Growth>,
     /// How far it is with reading its shards again, and what it found.
-    #[serde(default)]
     pub scrub: Option<ScrubReport>,
     /// Buckets of pools, as it reaches them.
-    #[serde(default)]
     pub tiers: BTreeMap<PoolId, TierReport>,
     /// For how many seconds devices are away, if it leads.
-    #[serde(default)]
     pub away: BTreeMap<DeviceId, u64>,
     /// Its links to other hosts.
-    #[serde(default)]
     pub links: LinkReport,
     /// How far its wall clock is ahead of the others, or behind if negative, if that matters (docs/design/metadata.md#the-clusters-time).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_skew_millis: Option<i64>,
     /// Its disks that answer too slowly.
-    #[serde(default)]
     pub slow_disks: Vec<SlowDisk>,
     /// Its devices that are offline because their disks have stalled (docs/design/disks.md#stalled-disks). They are not in `devices`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stalled_devices: Vec<DeviceId>,
     /// How often one of its devices was opened, bypassed, went offline or returned. Only its own process needs that.
     #[serde(skip)]
     pub availability_changes: u64,
     /// Its disk I/O runs on threads, not on io_uring.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_io_uring: bool,
-    /// The pools whose rebuild or move one of its devices throttles. Release c4a0cf54 and older report none.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    /// The pools whose rebuild or move one of its devices throttles.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub throttled_pools: BTreeSet<PoolId>,
     /// The health of its disks.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub disks: BTreeMap<DeviceId, DiskReport>,
-    /// Their errors. Release 86bed269 and older report none.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    /// Their errors.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub disk_errors: BTreeMap<DeviceId, DiskErrors>,
     /// Its devices whose shard index cannot be used, although their disks work.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failed_indexes: Vec<DeviceId>,
     /// The paths of its devices.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub paths: BTreeMap<DeviceId, String>,
     /// The scheduled backups that it runs.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<BackupProgress>,
     /// Its guests that a backup has frozen, and that it cannot thaw.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub frozen_guests: Vec<FrozenGuest>,
     /// Its devices on which the metadata copy cannot be written.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stale_copies: Vec<DeviceId>,
     /// What is wrong with its system disk or its metadata replica, if anything.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub system_disk: Option<SystemDiskReport>,
     /// The log of its metadata replica lacks an entry that a disk or another host knows to be committed.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacks_committed: bool,
     /// It is halted, because the metadata has two histories.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_diverged: bool,
     /// The nodes for which it keeps garbage, because they may have a newer history.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unmet: Vec<NodeId>,
     /// See [`raft_meta::raft::Unmet::missed_at`].
-    #[serde(default)]
     pub missed_at: u64,
-    /// Whether it can restart, and its HTTPS certificate. Release c4a0cf54 and older report none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Whether it can restart, and its HTTPS certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<StartReport>,
-    /// Its memory budget. Release 8acb475 and older report none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Its memory budget.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<xsan_api::MemoryStatus>,
-    /// The number of its workers. Release 8acb475 and older report none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The number of its workers.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub workers: Option<usize>,
 }
 

@@ -5,17 +5,15 @@ use xsan_tier::Requests;
 
 /// What a process says of a pool's bucket. Travels between nodes as JSON: fields are added, never changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct TierReport {
-    /// The pool's `cold-after` setting as this process applies it; `None` from an older release.
-    #[serde(default)]
+    /// The pool's `cold-after` setting as this process applies it.
     pub cold_after_seconds: Option<u32>,
     /// What it was asked for since the process runs.
     pub requests: Requests,
     /// Guests wait for what is there.
-    #[serde(default)]
     pub reads_fail: Option<Trouble>,
     /// Nothing more goes there.
-    #[serde(default)]
     pub writes_fail: Option<Trouble>,
 }
 

@@ -21,53 +21,42 @@ const UNCOUNTED_DIVISOR: u64 = 256;
 
 /// What a volume takes, in guests' bytes: without parity and copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Space {
     /// What guests have written and not discarded, at most.
     pub live_bytes: u64,
     /// What is stored of it, dead blocks and the index included.
     pub stored_bytes: u64,
-    /// About how many segments hold `stored_bytes`. Older releases do not report it.
-    #[serde(default)]
+    /// About how many segments hold `stored_bytes`.
     pub stored_segments: u64,
     /// Writes since the last checkpoint that `live_bytes` omits, because it is limited to the volume's size. They have replaced other
     /// blocks, but only a checkpoint finds out whether those are garbage, or belong to a snapshot, an origin or a bucket.
-    #[serde(default)]
     pub unclassified_bytes: u64,
     /// By so much live data takes less of it, because it is compressed.
-    #[serde(default)]
     pub saved_bytes: u64,
     /// Of what is stored, what only snapshots need.
-    #[serde(default)]
     pub held_bytes: u64,
     /// Garbage that will not be reclaimed: snapshots retain it until all hosts support packs (docs/design/space.md#packs).
-    #[serde(default)]
     pub pinned_garbage_bytes: u64,
     /// Live data that is stored with another volume: the volume is a clone.
-    #[serde(default)]
     pub borrowed_bytes: u64,
     /// Bytes of segments in the pool's bucket, no part of what is stored.
-    #[serde(default)]
     pub cold_bytes: u64,
     /// Live data in them.
-    #[serde(default)]
     pub cold_live_bytes: u64,
-    /// The pool of the newest cold segment, with its part of those two. Older releases do not report it.
-    #[serde(default)]
+    /// The pool of the newest cold segment, with its part of those two.
     pub newest_cold_pool: Option<(PoolId, u64, u64)>,
     /// Segments in pools that are not its own any more.
-    #[serde(default)]
     pub elsewhere_segments: u64,
     /// Live data in them.
-    #[serde(default)]
     pub elsewhere_bytes: u64,
-    /// There is too little to reclaim to open the volume for it. Older releases do not report it.
-    #[serde(default)]
+    /// There is too little to reclaim to open the volume for it.
     pub is_settled: bool,
     /// Its data that is not encrypted; `None` if its owner does not encrypt new data.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub plain: Option<PlainData>,
-    /// What it needs of its pool. Older releases do not report it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// What it needs of its pool. A sum lacks it, and so does a finding that an older release has saved.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub account: Option<Account>,
 }
 
@@ -225,7 +214,8 @@ impl std::iter::Sum for Space {
 }
 
 /// A served volume.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct VolumeReport {
     /// `serving`, `waiting` or `closed`.
     pub state: String,
@@ -236,31 +226,26 @@ pub struct VolumeReport {
     /// NBD clients.
     pub clients: usize,
     /// It is open only for a repair: no client has asked for it.
-    #[serde(default)]
     #[serde(rename = "in_care")]
     pub is_idle_repair: bool,
-    /// What it takes; `None`: told by an older release.
-    #[serde(default)]
+    /// What it takes.
     pub space: Option<Space>,
     /// The engine.
     pub engine: EngineStatus,
     /// How long its guests waited.
-    #[serde(default)]
     pub latency_us: GuestLatency,
     /// It has lately got less than its policy reserves.
-    #[serde(default)]
     pub reservation_missed: bool,
     /// Its quota has rejected the last write of new data.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub exceeds_quota: bool,
     /// A write was refused lately because its pool is full.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_refused: bool,
     /// How far it is if it moves to another pool.
-    #[serde(default)]
     pub home_move: Option<HomeMove>,
     /// Why its requests wait or fail; see [`VolumeReport::waits_for`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub causes: Option<BTreeSet<WaitCause>>,
 }
 
