@@ -6,10 +6,9 @@ use futures::future::join_all;
 use raft_meta::NodeState;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::{Incarnation, NodeId};
 use xsan_wire::DeviceStatus;
 
@@ -55,7 +54,7 @@ fn is_news(before: &[DeviceReport], elapsed: Duration, now: &[DeviceReport]) -> 
 impl Announcer {
     /// Takes in the current state of the devices. Returns whether it will be announced.
     pub fn observe(&self, member: &Member, devices: &[DeviceReport]) -> bool {
-        let (mut announced, now) = (self.announced.lock().unwrap_or_else(PoisonError::into_inner), member.env.now());
+        let (mut announced, now) = (self.announced.lock(), member.env.now());
         let is_due = announced.as_ref().is_none_or(|(before, at)| is_news(before, now.since(*at), devices));
         if is_due {
             *announced = Some((devices.to_vec(), now));
@@ -68,7 +67,7 @@ impl Announcer {
     /// one that is already over: a peer may have fetched the devices meanwhile.
     pub fn observe_stalls(&self, availability_changes: u64) {
         if self.availability_changes.swap(availability_changes, Ordering::Relaxed) != availability_changes {
-            *self.announced.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.announced.lock() = None;
         }
     }
 

@@ -1,11 +1,10 @@
 //! The bounded event log of a process.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_api::Event;
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 
 /// The most events that [`Events::after`] returns.
 const EVENTS_MAX: usize = 1000;
@@ -45,7 +44,7 @@ impl Events {
 
     /// Calls `read` with all events, the oldest first.
     pub fn inspect<T>(&self, read: impl FnOnce(&VecDeque<Event>) -> T) -> T {
-        read(&self.known.lock().unwrap_or_else(PoisonError::into_inner))
+        read(&self.known.lock())
     }
 
     /// Takes down what happened: kind, subject, message.
@@ -59,7 +58,7 @@ impl Events {
         if happened.is_empty() {
             return;
         }
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let mut number = *self.newest.borrow();
         for event in happened {
             number = number.saturating_add(1);
@@ -76,7 +75,7 @@ impl Events {
         let mut newest = self.newest.subscribe();
         // Late or never: what is there is told.
         let _ = env.timeout(patience, newest.wait_for(|newest| *newest > after)).await;
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.lock();
         let recent = known.range(known.len().saturating_sub(EVENTS_MAX)..);
         recent.filter(|event| event.number > after).cloned().collect()
     }

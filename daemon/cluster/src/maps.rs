@@ -6,7 +6,8 @@ use lsm_block::store::Revisions;
 use raft_meta::{Classes, Pool};
 use raft_meta::{MetaState, Name, Node, NodeState, UnprotectedWrites};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use xsan_env::Mutex;
 use xsan_placement::{DeviceState, FailureDomain};
 use xsan_pool::{DeviceView, PoolView, StandIns};
 use xsan_types::{DeviceId, Incarnation, NodeId, PoolId, ShardId};
@@ -43,12 +44,12 @@ impl Maps {
 
     /// The incarnation under which this process first saw a device.
     pub fn first_seen(&self, device: DeviceId) -> Option<Incarnation> {
-        self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).get(&device).copied()
+        self.first_seen.lock().get(&device).copied()
     }
 
     /// The incarnation under which this process last saw a device.
     pub fn last_seen(&self, device: DeviceId) -> Option<Incarnation> {
-        Some(self.statuses.lock().unwrap_or_else(PoisonError::into_inner).get(&device)?.incarnation)
+        Some(self.statuses.lock().get(&device)?.incarnation)
     }
 
     /// Whether all nodes announce the changes of their devices (docs/design/hosts.md#reports). Otherwise they must be polled.
@@ -62,9 +63,9 @@ impl Maps {
 
     /// Brings the revisions up to date, for the maps that are built next. `None`: they are newer than `view`.
     pub fn revise(&self, view: &MetaState) -> Option<Arc<Revisions>> {
-        let statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
-        let absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let statuses = self.statuses.lock();
+        let absent = self.absent.lock();
+        let mut tracker = self.tracker.lock();
         if view.epoch < tracker.revisions().epoch {
             return None;
         }
@@ -80,8 +81,8 @@ impl Maps {
 
     /// The map of one pool.
     pub fn pool_view(&self, view: &MetaState, pool: &raft_meta::Pool) -> Arc<PoolView> {
-        let statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
-        let absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        let statuses = self.statuses.lock();
+        let absent = self.absent.lock();
         let mut devices = BTreeMap::new();
         for device in view.devices.values().filter(|device| !view.is_given_up(device.id)) {
             let Some(node) = view.node(device.node) else { continue };
@@ -99,7 +100,7 @@ impl Maps {
             devices.insert(device.id, seen);
         }
         let table = pool.places().positions.clone();
-        let revisions = Arc::clone(self.tracker.lock().unwrap_or_else(PoisonError::into_inner).revisions());
+        let revisions = Arc::clone(self.tracker.lock().revisions());
         let (Classes { data, journal }, ids) = (view.classes_of(pool.id), || view.devices.keys().copied());
         let zone_of = |node| view.node(node).and_then(|node| node.zone.as_ref());
         let own_zone = self.peers.own().and_then(zone_of);
@@ -128,14 +129,14 @@ impl Maps {
 
     /// Asks every node that should answer for its devices.
     pub async fn ask(&self, view: &MetaState) {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.current.lock().clear();
         self.ask_changed(view).await;
     }
 
     /// The devices of a node have changed; by default those of this process.
     pub fn outdate(&self, node: Option<NodeId>) {
         if let Some(node) = node.or_else(|| self.peers.own()) {
-            self.current.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
+            self.current.lock().remove(&node);
         }
     }
 
@@ -153,8 +154,7 @@ impl Maps {
             nodes.entry(device.node).and_modify(|node| node.devices.push(device.id));
         }
         // Recorded before the calls, so that an announcement during one of them is not lost.
-        let before =
-            std::mem::replace(&mut *self.current.lock().unwrap_or_else(PoisonError::into_inner), nodes.clone());
+        let before = std::mem::replace(&mut *self.current.lock(), nodes.clone());
         nodes.retain(|node, situation| before.get(node) != Some(situation));
         let asked = nodes.into_keys().map(|node| {
             let answer = self.peers.storage_of(node).devices();
@@ -179,11 +179,11 @@ impl Maps {
 
     /// Whether a node that answers does not serve all its devices.
     pub fn lacks_devices(&self) -> bool {
-        !self.absent.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        !self.absent.lock().is_empty()
     }
 
     fn note_absent(&self, view: &MetaState, node: NodeId, served: &[DeviceStatus]) {
-        let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut absent = self.absent.lock();
         absent.retain(|device| view.devices.contains_key(device));
         for device in view.devices_of(node) {
             if served.iter().any(|status| status.device == device.id) {
@@ -196,13 +196,9 @@ impl Maps {
     }
 
     fn learn(&self, node: NodeId, devices: Vec<DeviceStatus>) {
-        let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut statuses = self.statuses.lock();
         for status in devices {
-            self.first_seen
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .entry(status.device)
-                .or_insert(status.incarnation);
+            self.first_seen.lock().entry(status.device).or_insert(status.incarnation);
             let before = statuses.insert(status.device, status);
             if before.is_some_and(|before| before.incarnation != status.incarnation) {
                 self.peers.renew(node);

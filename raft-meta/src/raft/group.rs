@@ -16,13 +16,13 @@ use crate::raft::files;
 use crate::raft::known::{HISTORY_FILE, KnownHistory, Statement};
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use suspension::ClockReading;
 use tokio::sync::{mpsc, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Directory, Env};
+use xsan_env::{Directory, Env, Mutex};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 
 /// Brings messages to other replicas: one way, lossy, without waiting. What cannot be sent now is dropped.
@@ -119,16 +119,6 @@ struct View {
 impl View {
     fn new(position: Position, state: Arc<MetaState>) -> Self {
         Self { position, state, history: History::new(position.index) }
-    }
-}
-
-impl Shared {
-    fn view(&self) -> MutexGuard<'_, View> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn condition(&self) -> MutexGuard<'_, Condition> {
-        self.condition.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -248,7 +238,7 @@ impl RaftGroup {
         }
         let replacement = files::replacement(directory, draw_replica(env), cluster);
         let group = Self::start(env, replacement, transport, options, mode, known).await;
-        group.shared.condition().damage = Some(damage.to_string());
+        group.shared.condition.lock().damage = Some(damage.to_string());
         Ok(group)
     }
 
@@ -274,7 +264,7 @@ impl RaftGroup {
 
     /// What keeps this replica from working.
     pub fn condition(&self) -> Condition {
-        self.shared.condition().clone()
+        self.shared.condition.lock().clone()
     }
 
     /// The committed history that this host knows of.
@@ -295,7 +285,7 @@ impl RaftGroup {
 
     /// Lets a guarded replica follow a leader, because its greeting names the hosts that it has not met.
     pub fn allow_messages(&self) {
-        self.shared.continuity().doubted_at = None;
+        self.shared.continuity.lock().doubted_at = None;
         self.shared.takes_messages.send_replace(true);
         self.shared.known.changed.notify_one();
     }
@@ -327,12 +317,12 @@ impl RaftGroup {
 
     /// The position of the view.
     pub fn position(&self) -> Position {
-        self.shared.view().position
+        self.shared.view.lock().position
     }
 
     /// What a copy at position `stored` lacks; `None` if it is at least as new as the view.
     pub fn update_after(&self, stored: Position) -> Option<Update> {
-        let view = self.shared.view();
+        let view = self.shared.view.lock();
         (view.position > stored).then(|| Update {
             position: view.position,
             state: Arc::clone(&view.state),
@@ -343,7 +333,7 @@ impl RaftGroup {
     /// Uses a state that this node applied earlier as the view, until the replica has passed it. It tells the node of an empty
     /// replica where the other hosts are.
     pub fn preload_view(&self, position: Position, state: MetaState) {
-        let mut view = self.shared.view();
+        let mut view = self.shared.view.lock();
         if position > view.position {
             *view = View::new(position, Arc::new(state));
             drop(view);
@@ -418,7 +408,7 @@ impl Consensus for RaftGroup {
     }
 
     fn view(&self) -> Arc<MetaState> {
-        Arc::clone(&self.shared.view().state)
+        Arc::clone(&self.shared.view.lock().state)
     }
 
     fn subscribe(&self) -> watch::Receiver<u64> {

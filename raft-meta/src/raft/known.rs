@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
+use xsan_env::Mutex;
 use xsan_types::{NodeId, crc32c};
 
 /// The file in a replica's directory with evidence that must survive a restart.
@@ -61,29 +61,25 @@ pub struct KnownHistory {
 }
 
 impl KnownHistory {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether two histories have committed different entries. Only a recovery ends that.
     pub fn has_diverged(&self) -> bool {
-        self.state().has_diverged
+        self.state.lock().has_diverged
     }
 
     /// Whether the log of the replica lacks an entry that is known to be committed. An empty replica does not count.
     pub fn is_ahead_of_replica(&self) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.applied.index > 0 && state.log_end < state.lineage.end()
     }
 
     /// The term and the index of the last entry that is known to be committed.
     pub(super) fn end(&self) -> (u64, u64) {
-        self.state().lineage.end()
+        self.state.lock().lineage.end()
     }
 
     /// The same for the log of the replica.
     pub(super) fn log_end(&self) -> (u64, u64) {
-        self.state().log_end
+        self.state.lock().log_end
     }
 
     /// Changes when peers must get a new [`greeting`](Self::greeting).
@@ -140,7 +136,7 @@ impl KnownHistory {
     }
 
     fn encode(&self, terms: usize) -> Vec<u8> {
-        let state = self.state();
+        let state = self.state.lock();
         let (applied, lineage) = (state.digests.back().copied().unwrap_or_default(), state.lineage.recent(terms));
         postcard::to_vec(&Statement { has_diverged: state.has_diverged, applied, lineage }).expect("only numbers")
     }
@@ -203,7 +199,7 @@ impl KnownHistory {
 
     /// `change` returns whether it has found a conflict.
     fn update(&self, source: impl Display, change: impl FnOnce(&mut State) -> bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let (term, _) = state.lineage.end();
         let diverges = change(&mut state) && !std::mem::replace(&mut state.has_diverged, true);
         if diverges || state.lineage.end().0 != term {

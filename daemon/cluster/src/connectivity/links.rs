@@ -8,10 +8,10 @@ use raft_meta::raft::KnownHistory;
 use raft_meta::{RaftGroup, RaftTransport, ReplicaId};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, Moment, Stream};
+use xsan_env::{Env, Moment, Mutex, MutexGuard, RwLock, Stream};
 use xsan_pool::Helper;
 use xsan_types::NodeId;
 use xsan_wire::config::Endpoint;
@@ -78,23 +78,15 @@ impl Links {
         self.network.connect(address)
     }
 
-    fn book(&self) -> RwLockReadGuard<'_, Book> {
-        self.book.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn book_mut(&self) -> RwLockWriteGuard<'_, Book> {
-        self.book.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// What the probes of the links have found.
     pub fn monitor(&self) -> MutexGuard<'_, Monitor> {
-        self.monitor.lock().unwrap_or_else(PoisonError::into_inner)
+        self.monitor.lock()
     }
 
     /// Whether the link to a node loses large messages. Neither heartbeats nor metadata use it then: they would keep
     /// that node up, or in the lead, although it moves no data.
     pub fn is_isolated(&self, node: NodeId) -> bool {
-        self.book().peers.get(&node).is_some_and(|peer| peer.is_isolated())
+        self.book.read().peers.get(&node).is_some_and(|peer| peer.is_isolated())
     }
 
     /// Messages of other replicas go to `group`, and every connection begins with its history.
@@ -106,21 +98,21 @@ impl Links {
 
     /// Where a node listens.
     pub fn learn_address(&self, node: NodeId, address: &str) {
-        if self.book().addresses.get(&node).is_none_or(|known| known != address) {
-            self.book_mut().addresses.insert(node, address.to_owned());
+        if self.book.read().addresses.get(&node).is_none_or(|known| known != address) {
+            self.book.write().addresses.insert(node, address.to_owned());
         }
     }
 
     /// Where a replica runs.
     pub fn learn_replica(&self, replica: ReplicaId, node: NodeId) {
-        if self.book().replicas.get(&replica) != Some(&node) {
-            self.book_mut().replicas.insert(replica, node);
+        if self.book.read().replicas.get(&replica) != Some(&node) {
+            self.book.write().replicas.insert(replica, node);
         }
     }
 
     /// Closes the connections to a removed node, and forgets it.
     pub fn forget(&self, node: NodeId) {
-        let mut book = self.book_mut();
+        let mut book = self.book.write();
         book.addresses.remove(&node);
         book.peers.remove(&node);
         book.nodes.remove(&node);
@@ -129,10 +121,10 @@ impl Links {
 
     /// The peer for a node. It connects on first use.
     pub fn peer(&self, node: NodeId) -> Arc<Peer> {
-        if let Some(peer) = self.book().peers.get(&node) {
+        if let Some(peer) = self.book.read().peers.get(&node) {
             return Arc::clone(peer);
         }
-        Arc::clone(self.book_mut().peers.entry(node).or_insert_with(|| self.peer_on(node, None)))
+        Arc::clone(self.book.write().peers.entry(node).or_insert_with(|| self.peer_on(node, None)))
     }
 
     /// A new peer for a node, with connections of its own.
@@ -154,17 +146,17 @@ impl Links {
 
     /// The storage node of a peer; always the same handle, until [`Links::renew`].
     pub fn storage(&self, node: NodeId) -> Arc<dyn NodeApi> {
-        if let Some(storage) = self.book().nodes.get(&node) {
+        if let Some(storage) = self.book.read().nodes.get(&node) {
             return Arc::clone(storage);
         }
         let storage: Arc<dyn NodeApi> = Arc::new(RemoteNode::new(self.peer(node)));
-        Arc::clone(self.book_mut().nodes.entry(node).or_insert(storage))
+        Arc::clone(self.book.write().nodes.entry(node).or_insert(storage))
     }
 
     /// Replaces the handle after the node has restarted, which makes owners check their journal sets and missing shards.
     pub fn renew(&self, node: NodeId) {
         let storage: Arc<dyn NodeApi> = Arc::new(RemoteNode::new(self.peer(node)));
-        self.book_mut().nodes.insert(node, storage);
+        self.book.write().nodes.insert(node, storage);
     }
 
     /// Whether a process responds as `node` at that node's known address.
@@ -197,7 +189,7 @@ impl Links {
                 _ => false,
             })
         };
-        self.book().peers.values().any(|peer| refuses(peer))
+        self.book.read().peers.values().any(|peer| refuses(peer))
     }
 
     /// Nodes whose link is broken, or whose connections fail at `now`. An older failure says nothing: it may be back.
@@ -210,7 +202,8 @@ impl Links {
         };
         let monitor = self.monitor();
         let is_broken = |node: NodeId| monitor.fault(node).is_some();
-        self.book()
+        self.book
+            .read()
             .peers
             .iter()
             .filter(|(node, peer)| is_broken(**node) || fails(peer))
@@ -263,7 +256,8 @@ impl Peers for Neighbours {
 
 fn connect(links: &Weak<Links>, node: NodeId) -> BoxFuture<'static, io::Result<Stream>> {
     let links = links.upgrade();
-    let known = links.and_then(|links| Some((links.book().addresses.get(&node).cloned()?, Arc::clone(&links.network))));
+    let known =
+        links.and_then(|links| Some((links.book.read().addresses.get(&node).cloned()?, Arc::clone(&links.network))));
     match known {
         Some((address, network)) => network.connect(address),
         None => {
@@ -297,7 +291,7 @@ pub struct MetaTransport(pub Arc<Links>);
 impl RaftTransport for MetaTransport {
     fn send(&self, to: ReplicaId, message: Vec<u8>) {
         let links = &self.0;
-        let Some(node) = links.book().replicas.get(&to).copied() else { return };
+        let Some(node) = links.book.read().replicas.get(&to).copied() else { return };
         let Some(group) = links.group.get().filter(|_| !links.is_isolated(node)) else { return };
         let body = [&group.replica().0.to_le_bytes()[..], &message].concat();
         // Raft resends lost messages.
@@ -326,7 +320,7 @@ impl Service for MetaService {
             return;
         }
         // A node may not send for a replica that is known to run elsewhere. An unknown replica may be making first contact.
-        match links.book().replicas.get(&replica) {
+        match links.book.read().replicas.get(&replica) {
             Some(node) if *node != from.node => return,
             _ => {}
         }

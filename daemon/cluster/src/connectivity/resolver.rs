@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::file::Directory;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, Stream};
+use xsan_env::{Env, Mutex, Stream};
 
 /// See docs/format/resolved-names.md.
 const FILE: &str = "resolved.json";
@@ -75,16 +75,12 @@ impl Resolver {
         Self(Arc::new(Inner { env: env.clone(), look_up, directory, state, saved }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
         let (lookup, is_known) = {
-            let mut state = self.state();
+            let mut state = self.0.state.lock();
             let lookup = state.lookups.entry(name.to_owned()).or_insert_with(|| self.begin_lookup(name)).clone();
             (lookup, state.names.contains_key(name))
         };
@@ -92,7 +88,7 @@ impl Resolver {
             true => drop(self.0.env.timeout(LOOKUP_WITHIN, lookup).await),
             false => lookup.await.map_err(io::Error::other)?,
         }
-        Ok(self.state().names.get(name).cloned().unwrap_or_default())
+        Ok(self.0.state.lock().names.get(name).cloned().unwrap_or_default())
     }
 
     fn begin_lookup(&self, name: &str) -> Shared<BoxFuture<'static, Result<(), String>>> {
@@ -100,7 +96,7 @@ impl Resolver {
         let lookup = async move {
             let (look_up, asked) = (Arc::clone(&this.0.look_up), name.clone());
             let found = this.0.env.blocking(move || look_up(&asked)).await;
-            let mut state = this.state();
+            let mut state = this.0.state.lock();
             state.lookups.remove(&name);
             let addresses = found.map_err(|error| error.to_string())?;
             state.names.extend((!addresses.is_empty()).then_some((name, addresses)));
@@ -115,7 +111,7 @@ impl Resolver {
     async fn save(&self) {
         let Some(directory) = &self.0.directory else { return };
         let mut saved = self.0.saved.lock().await;
-        let mut names = self.state().names.clone();
+        let mut names = self.0.state.lock().names.clone();
         // Name servers rotate their answers.
         names.values_mut().for_each(|addresses| addresses.sort_unstable());
         if names != *saved {
@@ -211,8 +207,7 @@ mod tests {
         let address: SocketAddr = "10.0.0.1:7400".parse().expect("an address");
         let (answer, gate) = std::sync::mpsc::sync_channel::<SocketAddr>(1);
         let gate = Mutex::new(gate);
-        let slow: LookUp =
-            Arc::new(move |_| gate.lock().expect("a lock").recv().map(|it| vec![it]).map_err(io::Error::other));
+        let slow: LookUp = Arc::new(move |_| gate.lock().recv().map(|it| vec![it]).map_err(io::Error::other));
 
         let first = Resolver::with_lookup(&env, Some(Arc::clone(&directory)), Arc::clone(&slow)).await;
         assert!(first.resolve(NAME).now_or_never().is_none(), "the attempt gives up");

@@ -2,9 +2,8 @@
 
 use super::{NodeReport, ReportVersion, Reports};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::NodeId;
 
 /// How long a heartbeat confirms a version.
@@ -63,30 +62,26 @@ impl Entry {
 pub struct ReportCache(Mutex<BTreeMap<NodeId, Entry>>);
 
 impl ReportCache {
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<NodeId, Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A heartbeat of the process `instance` has arrived. Those of older releases have no version.
     pub fn heard(&self, node: NodeId, instance: u64, version: Option<ReportVersion>, at: Moment) {
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         let fetched = entries.remove(&node).and_then(|entry| entry.fetched);
         entries.extend(version.map(|version| (node, Entry { announced: (instance, version), heard_at: at, fetched })));
     }
 
     /// Forgets everything, when this process stops leading.
     pub fn clear(&self) {
-        self.entries().clear();
+        self.0.lock().clear();
     }
 
     /// Whether no heartbeat has carried a version.
     pub fn is_empty(&self) -> bool {
-        self.entries().is_empty()
+        self.0.lock().is_empty()
     }
 
     /// The versions that these nodes confirm now; `None` if one of them does not.
     pub fn versions(&self, nodes: &[NodeId], now: Moment) -> Option<Versions> {
-        let entries = self.entries();
+        let entries = self.0.lock();
         let stamps = nodes.iter().map(|node| Some((*node, entries.get(node)?.stamp(now)?)));
         stamps.collect::<Option<_>>().map(Versions)
     }
@@ -108,7 +103,7 @@ impl ReportCache {
         };
         let (mut reports, mut outdated) = (Reports::default(), Vec::new());
         {
-            let mut entries = self.entries();
+            let mut entries = self.0.lock();
             entries.retain(|_, entry| now.since(entry.heard_at) < AGE_MAX);
             for &node in nodes {
                 let entry = entries.get(&node);
@@ -120,7 +115,7 @@ impl ReportCache {
         }
         let requests: Vec<F> = outdated.iter().map(|(node, _)| fetch(*node)).collect();
         let answers = futures::future::join_all(requests).await;
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         for ((node, stamp), report) in outdated.into_iter().zip(answers) {
             reports.nodes.extend(report.as_ref().map(|report| (node, part(report))));
             if let Some(entry) = entries.get_mut(&node) {

@@ -3,9 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::VolumeId;
 
 /// How long a refusal is reported. A guest that waits asks again every few seconds.
@@ -31,13 +30,9 @@ pub struct RefusedClient {
 pub struct RefusedClients(Mutex<VecDeque<(RefusedClient, Moment)>>);
 
 impl RefusedClients {
-    fn kept(&self) -> MutexGuard<'_, VecDeque<(RefusedClient, Moment)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes a refusal.
     pub fn note(&self, client: RefusedClient, now: Moment) {
-        let mut kept = self.kept();
+        let mut kept = self.0.lock();
         kept.retain(|(known, _)| *known != client);
         if kept.len() == KEPT_MAX {
             kept.pop_front();
@@ -47,7 +42,7 @@ impl RefusedClients {
 
     /// The refusals to report, in an order that repetitions do not change.
     pub fn recent(&self, now: Moment) -> Vec<RefusedClient> {
-        let mut kept = self.kept();
+        let mut kept = self.0.lock();
         kept.retain(|(_, at)| now.since(*at) < KEPT_FOR);
         let mut recent: Vec<_> = kept.iter().map(|(client, _)| client.clone()).collect();
         recent.sort();

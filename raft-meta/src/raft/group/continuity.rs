@@ -2,7 +2,7 @@
 
 use super::suspension::ClockReading;
 use super::{RaftGroup, Shared};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use xsan_env::scratch::Scratch;
 use xsan_env::{Env, Moment};
 
@@ -47,12 +47,8 @@ impl Continuity {
 }
 
 impl Shared {
-    pub(super) fn continuity(&self) -> MutexGuard<'_, Continuity> {
-        self.continuity.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn was_continuous(&self) -> bool {
-        let is_doubted = self.continuity().doubted_at.is_some();
+        let is_doubted = self.continuity.lock().doubted_at.is_some();
         !is_doubted && self.known.unmet().borrow().hosts.is_empty() && !self.known.has_diverged()
     }
 
@@ -60,7 +56,7 @@ impl Shared {
     pub(super) fn leave_mark(&self) {
         let (is_continuous, end) = (self.was_continuous(), self.known.log_end().max(self.known.end()));
         let clocks = self.clocks.borrow().most_millis;
-        let mut continuity = self.continuity();
+        let mut continuity = self.continuity.lock();
         continuity.end = continuity.end.max(end);
         let mark = is_continuous.then_some(Mark { end: continuity.end, clocks });
         if let Some(memory) = continuity.memory.as_ref().filter(|memory| Mark::load(memory) != mark) {
@@ -75,7 +71,7 @@ impl RaftGroup {
         let continues = Mark::load(&memory).is_some_and(|mark| {
             self.shared.known.log_end() >= mark.end && !ClockReading::take(env).has_stepped_since(mark.clocks)
         });
-        let mut continuity = self.shared.continuity();
+        let mut continuity = self.shared.continuity.lock();
         continuity.doubted_at.take_if(|_| continues);
         continuity.memory = Some(memory);
     }

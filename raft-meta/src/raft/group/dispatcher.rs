@@ -200,7 +200,7 @@ impl Dispatcher {
         let has_stepped = reading.has_stepped_since(self.shared.clocks.borrow().most_millis);
         // A quorum that has gone back has named its unmet hosts before it elects a leader.
         let has_led = |since: &mut Moment| self.core.glance().1.is_some() && now.since(*since) >= LAPSES_AFTER;
-        match &mut self.shared.continuity().doubted_at {
+        match &mut self.shared.continuity.lock().doubted_at {
             doubted_at if has_stepped => *doubted_at = Some(now),
             doubted_at => drop(doubted_at.take_if(has_led)),
         }
@@ -249,9 +249,9 @@ impl Dispatcher {
         if let Some(done) = env.timeout(HUNG_AFTER, self.observe_until(&mut io)).await {
             return done;
         }
-        self.shared.condition().write_error = Some(format!("a write takes more than {} s", HUNG_AFTER.as_secs()));
+        self.shared.condition.lock().write_error = Some(format!("a write takes more than {} s", HUNG_AFTER.as_secs()));
         let done = self.observe_until(io).await;
-        self.shared.condition().write_error = None;
+        self.shared.condition.lock().write_error = None;
         done
     }
 
@@ -453,7 +453,7 @@ impl Dispatcher {
         };
         // A fault that will be repaired is not published: the daemon would exit.
         if changed && self.repairable_fault().is_none() && !self.may_still_lead() {
-            if self.core.machine().index > 0 && self.shared.condition().damage.take().is_some() {
+            if self.core.machine().index > 0 && self.shared.condition.lock().damage.take().is_some() {
                 tracing::info!(replica = %self.core.replica, "the metadata replica was repaired");
             }
             let status = self.core.status();
@@ -484,7 +484,7 @@ impl Dispatcher {
 
     pub fn publish_view(&mut self) {
         let position = Position::of(self.core.machine());
-        let mut view = self.shared.view();
+        let mut view = self.shared.view.lock();
         if position <= view.position {
             return;
         }

@@ -10,11 +10,11 @@ use crate::raft::files::{self, Files};
 use crate::raft::format::encode_raft_snapshot;
 use crate::raft::known::{HISTORY_FILE, KnownHistory};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 
 /// Requests that wait for the task; further callers wait for a place.
 const QUEUE_REQUESTS_MAX: usize = 256;
@@ -137,7 +137,7 @@ impl Shell {
         self.snapshot_at_bytes = files.bytes() + self.dispatcher.options.log_bytes_max;
         self.files = files;
         tracing::warn!(replica = %self.dispatcher.core.replica, damage, "replaced the damaged metadata replica with an empty one");
-        *self.dispatcher.shared.condition() = Condition { damage: Some(damage), ..Condition::default() };
+        *self.dispatcher.shared.condition.lock() = Condition { damage: Some(damage), ..Condition::default() };
         self.dispatcher.shared.replica.store(self.dispatcher.core.replica.0, Ordering::Relaxed);
         self.dispatcher.shared.status.send_replace(self.dispatcher.core.status());
     }
@@ -220,7 +220,7 @@ impl Shell {
     }
 
     fn note_write(&self, error: Option<&io::Error>) {
-        let mut condition = self.dispatcher.shared.condition();
+        let mut condition = self.dispatcher.shared.condition.lock();
         condition.is_out_of_space = error.is_some_and(is_out_of_space);
         condition.write_error = error.filter(|error| !is_out_of_space(error)).map(ToString::to_string);
     }
