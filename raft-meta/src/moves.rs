@@ -6,7 +6,7 @@
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::{GIVE_UP_SINCE, OPTIONS_SINCE};
-use crate::state::{MetaState, NodeState, Pool, shared};
+use crate::state::{MetaState, NodeState, Pool};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,11 +26,6 @@ pub struct Rebalance {
     pub available: BTreeSet<DeviceId>,
 }
 
-/// A table that several versions of the state share.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct SharedTable(#[serde(with = "shared")] pub(crate) Arc<PgTable>);
-
 impl MetaState {
     /// The holders of a moving pool besides its targets, the origins last. A position may have the same device in several tables.
     pub fn tables_before<'a>(&'a self, pool: &'a Pool) -> Vec<&'a PgTable> {
@@ -38,7 +33,7 @@ impl MetaState {
             return Vec::new();
         }
         let redirected = self.redirected.get(&pool.id).into_iter().flatten().rev();
-        redirected.map(|table| &*table.0).chain([&*pool.table]).collect()
+        redirected.map(|table| &**table).chain([&*pool.table]).collect()
     }
 
     /// All holders of a pool, the targets first.
@@ -174,12 +169,12 @@ impl MetaState {
             return;
         }
         let tables = self.redirected.entry(pool.id).or_default();
-        let find = |device| tables.iter().position(|table| table.0.get(at) == device);
+        let find = |device| tables.iter().position(|table| table.get(at) == device);
         let index = find(target).or_else(|| find(origin)).unwrap_or(tables.len());
         if index == tables.len() {
-            tables.push(SharedTable(Arc::clone(&pool.table)));
+            tables.push(Arc::clone(&pool.table));
         }
-        Arc::make_mut(&mut tables[index].0).set(at, target);
+        Arc::make_mut(&mut tables[index]).set(at, target);
     }
 
     /// After a plan at rest, every device that accepts data has its share.

@@ -4,9 +4,8 @@
 
 use rpds::{ListSync, RedBlackTreeMapSync};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Deref, DerefMut, Index, RangeBounds};
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::{fmt, mem, ptr};
 
@@ -14,9 +13,9 @@ use std::{fmt, mem, ptr};
 const REMEMBERED: usize = 512;
 
 /// A value that is copied at its first change. For what is small or rarely changes.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent, bound(serialize = "T: Serialize", deserialize = "T: Deserialize<'de>"))]
-pub struct Shared<T: Eq>(#[serde(with = "crate::state::shared")] Arc<T>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Shared<T: Eq>(Arc<T>);
 
 impl<T: Eq> Deref for Shared<T> {
     type Target = T;
@@ -32,12 +31,6 @@ impl<T: Eq + Clone> DerefMut for Shared<T> {
     }
 }
 
-impl<T: Eq> From<T> for Shared<T> {
-    fn from(value: T) -> Self {
-        Self(Arc::new(value))
-    }
-}
-
 impl<'a, T: Eq> IntoIterator for &'a Shared<T>
 where
     &'a T: IntoIterator,
@@ -47,12 +40,6 @@ where
 
     fn into_iter(self) -> Self::IntoIter {
         self.0.as_ref().into_iter()
-    }
-}
-
-impl<T: Eq + fmt::Debug> fmt::Debug for Shared<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 
@@ -72,7 +59,7 @@ impl<K: Ord + Clone> Shared<BTreeSet<K>> {
     }
 }
 
-/// An ordered map with the methods of [`BTreeMap`]. A clone takes constant time, and a change logarithmic time.
+/// An ordered map that remembers which keys have changed. A clone takes constant time, and a change logarithmic time.
 #[derive(Clone)]
 pub struct SharedMap<K: Ord, V> {
     entries: RedBlackTreeMapSync<K, V>,
@@ -82,15 +69,7 @@ pub struct SharedMap<K: Ord, V> {
     older: ListSync<K>,
 }
 
-/// The entries of a [`SharedMap`], ordered by key.
-pub type Iter<'a, K, V> = <&'a RedBlackTreeMapSync<K, V> as IntoIterator>::IntoIter;
-
 impl<K: Ord, V> SharedMap<K, V> {
-    /// An empty map.
-    pub fn new() -> Self {
-        Self::from_iter([])
-    }
-
     /// The number of entries.
     pub fn len(&self) -> usize {
         self.entries.size()
@@ -99,60 +78,6 @@ impl<K: Ord, V> SharedMap<K, V> {
     /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
-    }
-
-    /// The value of a key.
-    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
-    where
-        K: Borrow<Q>,
-    {
-        self.entries.get(key)
-    }
-
-    /// The entry of a key.
-    pub fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
-    where
-        K: Borrow<Q>,
-    {
-        self.entries.get_key_value(key)
-    }
-
-    /// Whether a key has a value.
-    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
-    where
-        K: Borrow<Q>,
-    {
-        self.entries.contains_key(key)
-    }
-
-    /// The entry with the lowest key.
-    pub fn first_key_value(&self) -> Option<(&K, &V)> {
-        self.entries.first()
-    }
-
-    /// The entry with the highest key.
-    pub fn last_key_value(&self) -> Option<(&K, &V)> {
-        self.entries.last()
-    }
-
-    /// All entries, ordered by key.
-    pub fn iter(&self) -> Iter<'_, K, V> {
-        self.entries.iter()
-    }
-
-    /// All keys, in order.
-    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + ExactSizeIterator {
-        self.entries.keys()
-    }
-
-    /// All values, ordered by key.
-    pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + ExactSizeIterator {
-        self.entries.values()
-    }
-
-    /// The entries in a range of keys.
-    pub fn range<R: RangeBounds<K>>(&self, range: R) -> impl DoubleEndedIterator<Item = (&K, &V)> {
-        self.entries.range::<K, R>(range)
     }
 }
 
@@ -214,7 +139,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 
     /// Removes all entries.
     pub fn clear(&mut self) {
-        *self = Self::new();
+        *self = Self::default();
     }
 }
 
@@ -234,9 +159,18 @@ impl<K: Ord, V: PartialEq> SharedMap<K, V> {
     }
 }
 
+/// For reading. Changes must pass through the methods above, which note their keys.
+impl<K: Ord, V> Deref for SharedMap<K, V> {
+    type Target = RedBlackTreeMapSync<K, V>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.entries
+    }
+}
+
 impl<K: Ord, V> Default for SharedMap<K, V> {
     fn default() -> Self {
-        Self::new()
+        Self::from_iter([])
     }
 }
 
@@ -256,18 +190,10 @@ impl<K: Ord + Clone, V: Clone> Extend<(K, V)> for SharedMap<K, V> {
 
 impl<'a, K: Ord, V> IntoIterator for &'a SharedMap<K, V> {
     type Item = (&'a K, &'a V);
-    type IntoIter = Iter<'a, K, V>;
+    type IntoIter = <&'a RedBlackTreeMapSync<K, V> as IntoIterator>::IntoIter;
 
-    fn into_iter(self) -> Iter<'a, K, V> {
+    fn into_iter(self) -> Self::IntoIter {
         self.iter()
-    }
-}
-
-impl<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for SharedMap<K, V> {
-    type Output = V;
-
-    fn index(&self, key: &Q) -> &V {
-        &self.entries[key]
     }
 }
 

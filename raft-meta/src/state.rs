@@ -8,7 +8,6 @@ use crate::format::SNAPSHOT_VERSION_UNREPORTED;
 use crate::homes::Leaving;
 use crate::hosts::Hosts;
 use crate::incomplete::Incomplete;
-use crate::moves::SharedTable;
 use crate::name::Name;
 use crate::options::{SHARED, Tag, Target};
 use crate::policies::Policies;
@@ -127,10 +126,8 @@ pub struct Pool {
     /// Epoch in which `table` or `next` changed last: shard writes older than it are refused for positions that moved (P11).
     pub map_epoch: Epoch,
     /// Where data is.
-    #[serde(with = "shared")]
     pub table: Arc<PgTable>,
     /// Where data is going, while it moves: written there, and read there first (P11).
-    #[serde(with = "shared_option")]
     pub next: Option<Arc<PgTable>>,
 }
 
@@ -175,7 +172,7 @@ impl Volume {
 
 /// The whole metadata of a cluster. Maps are ordered by id; sums of everything fit memory many times over (a volume costs
 /// under 1 KiB, a placement group about 32 bytes a position). Clones share everything that grows with the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaState {
     /// Identity of the cluster.
     pub cluster: ClusterId,
@@ -225,7 +222,7 @@ pub struct MetaState {
     /// Work that rests until somebody lets it go on.
     pub(crate) paused: BTreeSet<Job>,
     /// Of pools that move: what `next` was before it was changed, the oldest first (docs/design/placement.md#older-feature-versions).
-    pub(crate) redirected: BTreeMap<PoolId, Vec<SharedTable>>,
+    pub(crate) redirected: BTreeMap<PoolId, Vec<Arc<PgTable>>>,
     /// What is kept of pinned checkpoints, by volume and by the number of the root's segment.
     pub(crate) pins: SharedMap<VolumeId, BTreeMap<u64, PinRecord>>,
     /// Pins of other volumes that clones need.
@@ -285,48 +282,11 @@ impl MetaState {
             cluster,
             single_host,
             epoch: Epoch(1),
-            nodes: Shared::default(),
-            devices: Shared::default(),
-            pools: BTreeMap::new(),
-            volumes: SharedMap::new(),
-            volume_names: SharedMap::new(),
             next_node: NodeId(1),
             next_pool: PoolId(1),
             next_volume: VolumeId(1),
-            hosts: Hosts::default(),
-            emptied: Shared::default(),
-            removed_devices: Shared::default(),
-            addresses: SharedMap::new(),
-            lost_devices: BTreeSet::new(),
-            shared: Shared::default(),
-            waiting_pools: BTreeSet::new(),
-            quotas: SharedMap::new(),
-            rebuild_after: BTreeMap::new(),
-            set_aside: BTreeSet::new(),
-            maintenance: BTreeMap::new(),
-            paused: BTreeSet::new(),
-            redirected: BTreeMap::new(),
-            pins: SharedMap::new(),
-            origins: SharedMap::new(),
-            flattening: Shared::default(),
-            schedules: SharedMap::new(),
-            trash: SharedMap::new(),
-            tiers: BTreeMap::new(),
-            policies: Policies::default(),
-            leaving: SharedMap::new(),
-            reservable_iops: 0,
-            former_positions: Shared::default(),
-            safeguards: Safeguards::default(),
-            backup_schedules: Shared::default(),
-            attachments: SharedMap::new(),
-            incomplete: SharedMap::new(),
-            tombstones: Tombstones::default(),
-            first_groups: BTreeMap::new(),
-            records: SharedMap::new(),
-            clones: SharedMap::new(),
-            trash_names: SharedMap::new(),
-            options: SharedMap::new(),
             version: SNAPSHOT_VERSION_UNREPORTED,
+            ..Self::default()
         }
     }
 
@@ -444,35 +404,5 @@ impl MetaState {
             })
         };
         Topology::new(self.devices.values().filter_map(device).collect())
-    }
-}
-
-/// Serialises what an `Arc` holds: tables are shared between versions of the state, not on disk.
-pub(crate) mod shared {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-    use std::sync::Arc;
-
-    pub fn serialize<T: Serialize, S: Serializer>(value: &Arc<T>, serializer: S) -> Result<S::Ok, S::Error> {
-        value.as_ref().serialize(serializer)
-    }
-
-    pub fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<T>, D::Error> {
-        T::deserialize(deserializer).map(Arc::new)
-    }
-}
-
-/// As [`shared`], for what may be absent.
-mod shared_option {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-    use std::sync::Arc;
-
-    pub fn serialize<T: Serialize, S: Serializer>(value: &Option<Arc<T>>, serializer: S) -> Result<S::Ok, S::Error> {
-        value.as_deref().serialize(serializer)
-    }
-
-    pub fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Option<Arc<T>>, D::Error> {
-        Ok(Option::<T>::deserialize(deserializer)?.map(Arc::new))
     }
 }

@@ -6,7 +6,7 @@
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::TURN_BACK_SINCE;
-use crate::moves::{Rebalance, SharedTable};
+use crate::moves::Rebalance;
 use crate::state::{MetaState, NodeState, Pool};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -138,7 +138,7 @@ impl MetaState {
 
     /// Puts other places in the stead of those that data is on its way to.
     fn move_on(&mut self, id: PoolId, before: Arc<PgTable>, next: PgTable) {
-        self.redirected.entry(id).or_default().push(SharedTable(before));
+        self.redirected.entry(id).or_default().push(before);
         self.move_to(id, next);
     }
 }

@@ -67,7 +67,7 @@ pub struct Session {
 }
 
 /// Everything that follows from the log up to `index`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
     /// The last entry applied; 0: nothing is known yet (a replica that has just joined).
     pub index: u64,
@@ -103,15 +103,7 @@ pub enum Applied {
 impl Machine {
     /// Before anything is known.
     pub fn new(state: MetaState) -> Self {
-        Self {
-            index: 0,
-            term: 0,
-            digest: 0,
-            configuration: Configuration::default(),
-            members: BTreeMap::new(),
-            sessions: BTreeMap::new(),
-            state: Arc::new(state),
-        }
+        Self { state: Arc::new(state), ..Self::default() }
     }
 
     /// Applies the entry after the last one.
