@@ -26,11 +26,7 @@ pub enum Job {
 
 impl fmt::Display for Job {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Moves => "moves",
-            Self::Scrub => "scrub",
-            Self::Fetch => "fetch",
-        })
+        self.serialize(f)
     }
 }
 

@@ -124,18 +124,11 @@ impl ServiceAddress {
 }
 
 impl MetaState {
-    /// Applies a command that is about addresses.
-    ///
-    /// # Errors
-    /// Why it was refused; the state is unchanged then.
-    pub(crate) fn apply_address(&mut self, command: &AddressCommand) -> Result<Outcome, MetaError> {
-        match command {
-            AddressCommand::Set { volume, place } => self.set_address(*volume, place.as_ref()),
-            AddressCommand::Clients { volume, generation, clients } => self.note_clients(*volume, *generation, clients),
-        }
-    }
-
-    fn set_address(&mut self, volume: VolumeId, place: Option<&ServiceAddress>) -> Result<Outcome, MetaError> {
+    pub(crate) fn set_address(
+        &mut self,
+        volume: VolumeId,
+        place: Option<&ServiceAddress>,
+    ) -> Result<Outcome, MetaError> {
         if self.volume(volume).is_none() || self.is_trashed(volume) {
             return Err(MetaError::NoVolume(volume));
         }
@@ -161,7 +154,7 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    fn note_clients(
+    pub(crate) fn note_clients(
         &mut self,
         volume: VolumeId,
         generation: Generation,

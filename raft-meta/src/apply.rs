@@ -2,19 +2,17 @@
 //!
 //! Each handler checks everything first and changes the state last, so that a refused command changes nothing.
 
+use crate::addresses::AddressCommand;
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::{self, SCALE_SINCE};
 use crate::name::Name;
 use crate::options::Target;
-use crate::policies::Policies;
 use crate::register::{VolumeRegister, Writer, size_is_allowed};
-use crate::snapshots::PinId;
 use crate::state::{AckPolicy, DeviceRecord, MetaState, Node, NodeState, Pool, Volume};
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_placement::{DeviceState, FailureDomain, PlacementError, Shape, assign, suggested_pg_count};
-use xsan_types::{DeviceId, NodeId, PoolId, RegisterChange, RegisterError, Scheme, SetId, VolumeId};
+use xsan_placement::{DeviceState, FailureDomain, Shape, assign, suggested_pg_count};
+use xsan_types::{DeviceId, NodeId, PoolId, RegisterChange, RegisterError, Scheme, VolumeId};
 
 impl MetaState {
     /// Applies one command.
@@ -50,7 +48,7 @@ impl MetaState {
             Command::LoseDevice { device } => self.lose_device(*device),
             Command::RemoveLostDevice { device } => self.remove_lost_device(*device),
             Command::CreateVolume { name, pool, size, ack } => {
-                self.create_volume(name, *pool, *size, *ack).map(Outcome::Volume)
+                self.create_volume(name, *pool, *size, *ack, None).map(Outcome::Volume)
             }
             Command::Class(command) => self.apply_class(command),
             Command::AdmitWitness(candidacy) => self.admit_witness(candidacy).map(Outcome::Node),
@@ -101,15 +99,22 @@ impl MetaState {
             Command::SetSchedule { schedule, records } => self.apply_schedule(schedule, records),
             Command::Snapshot(command) => self.apply_snapshot(command),
             Command::Trash(command) => self.apply_trash(command),
-            Command::ServiceAddress(command) => self.apply_address(command),
-            Command::SetAuthority(_)
-            | Command::AddToken { .. }
-            | Command::RevokeToken { .. }
-            | Command::AdmitNode(_)
-            | Command::SetNodeAddress { .. }
-            | Command::RenameNode { .. }
-            | Command::ReportNode { .. }
-            | Command::VolumeServed { .. } => self.apply_host(command),
+            Command::ServiceAddress(AddressCommand::Set { volume, place }) => self.set_address(*volume, place.as_ref()),
+            Command::ServiceAddress(AddressCommand::Clients { volume, generation, clients }) => {
+                self.note_clients(*volume, *generation, clients)
+            }
+            Command::SetAuthority(authority) => self.set_authority(authority),
+            Command::AddToken { number, token, now_millis } => self.add_token(*number, token, *now_millis),
+            Command::RevokeToken { number } => {
+                self.hosts.tokens.remove(number).map(|_| Outcome::Done).ok_or(MetaError::TokenUnknown)
+            }
+            Command::AdmitNode(candidacy) => self.admit(candidacy).map(Outcome::Node),
+            Command::SetNodeAddress { node, address } => self.set_node_address(*node, address),
+            Command::RenameNode { node, name } => self.rename_node(*node, name),
+            Command::ReportNode { node, from, to, now_millis, reason, .. } => {
+                self.report_node(*node, (*from, *to), *now_millis, reason)
+            }
+            Command::VolumeServed { volume, generation, node } => self.volume_served(*volume, *generation, *node),
         }
     }
 
@@ -341,7 +346,9 @@ impl MetaState {
         pool: PoolId,
         size: u64,
         ack: Option<AckPolicy>,
+        policy: Option<&Name>,
     ) -> Result<VolumeId, MetaError> {
+        self.policies.known(policy)?;
         if self.volume_names.contains_key(name) {
             return Err(MetaError::NameTaken);
         }
@@ -351,7 +358,9 @@ impl MetaState {
             return Err(MetaError::VolumeBytes(size));
         }
         let (ack, register) = (ack.unwrap_or(default), VolumeRegister::new(size));
-        self.new_volume(|id| Volume { id, name: name.clone(), pool, ack, register })
+        let id = self.new_volume(|id| Volume { id, name: name.clone(), pool, ack, register })?;
+        self.policies.of_volumes.put(id, policy.cloned());
+        Ok(id)
     }
 
     /// Under the next id. Its name is free.
@@ -425,175 +434,4 @@ impl MetaState {
         }
         Ok(Outcome::Register(register))
     }
-
-    /// Checks what no command can break; for tests and for what comes back from disk.
-    ///
-    /// # Errors
-    /// The first rule that does not hold, in words.
-    pub fn check(&self) -> Result<(), BrokenRule> {
-        let rule = |holds: bool, broken: BrokenRule| if holds { Ok(()) } else { Err(broken) };
-        for (id, node) in &self.nodes {
-            rule(*id == node.id && *id < self.next_node, BrokenRule::NodeId(*id))?;
-        }
-        for (id, device) in &self.devices {
-            let served = self.node(device.node).is_some();
-            rule(*id == device.id && served && device.capacity > 0, BrokenRule::Device(*id))?;
-        }
-        let is_known = |device: &DeviceId| self.devices.contains_key(device) || self.removed_devices.contains(device);
-        for (id, pool) in &self.pools {
-            let fits = |table: &xsan_placement::PgTable| {
-                table.pool == *id
-                    && table.width == pool.scheme.width()
-                    && table.failure_domain == pool.failure_domain
-                    && table.positions.iter().flatten().flatten().all(is_known)
-            };
-            let tables = self.tables_of(pool).all(fits);
-            rule(*id == pool.id && *id < self.next_pool && tables, BrokenRule::Pool(*id))?;
-        }
-        for (id, volume) in &self.volumes {
-            let named = self.volume_names.get(&volume.name) == Some(id);
-            let register = volume.register();
-            let set = register.set.as_ref().map_or(SetId::default(), |set| set.id);
-            let holds = *id == volume.id
-                && *id < self.next_volume
-                && named != (volume.is_deleted() || self.is_trashed(*id))
-                && (volume.is_deleted() || self.pools.contains_key(&volume.pool))
-                && size_is_allowed(register.size)
-                && set.generation <= register.generation;
-            rule(holds, BrokenRule::Volume(*id))?;
-        }
-        for (id, emptied) in &self.emptied {
-            let moves = self.pools.get(id).is_some_and(|pool| pool.next.is_some());
-            rule(moves && emptied.iter().all(is_known), BrokenRule::Pool(*id))?;
-        }
-        for (id, tables) in &self.redirected {
-            let moves = self.pools.get(id).is_some_and(|pool| pool.next.is_some());
-            rule(moves && !tables.is_empty(), BrokenRule::Pool(*id))?;
-        }
-        for id in &self.lost_devices {
-            let is_out = self.devices.get(id).is_some_and(|device| device.state == DeviceState::Out);
-            rule(is_out, BrokenRule::Device(*id))?;
-        }
-        for id in &self.set_aside {
-            let is_out = self.devices.get(id).is_some_and(|device| device.state == DeviceState::Out);
-            rule(is_out, BrokenRule::Device(*id))?;
-        }
-        for (id, former) in &self.former_positions {
-            let are_known = former.keys().all(|device| self.devices.contains_key(device));
-            rule(self.pools.contains_key(id) && are_known, BrokenRule::Pool(*id))?;
-        }
-        for id in self.maintenance.keys() {
-            rule(self.node(*id).is_some(), BrokenRule::NodeId(*id))?;
-        }
-        for id in self.hosts.nodes.keys() {
-            rule(self.node(*id).is_some(), BrokenRule::Host(*id))?;
-        }
-        let mut addresses = BTreeSet::new();
-        for (id, record) in &self.addresses {
-            let alone = addresses.insert(record.place.address);
-            rule(self.volume(*id).is_some() && record.place.is_usable() && alone, BrokenRule::Address(*id))?;
-        }
-        for (target, tag) in self.options.keys() {
-            rule(self.check_option(target, *tag).is_ok(), BrokenRule::Options(target.clone()))?;
-        }
-        for id in self.rebuild_after.keys().chain(self.tiers.keys()) {
-            rule(self.pools.contains_key(id), BrokenRule::OnFull(*id))?;
-        }
-        let Policies { of_pools, of_volumes, .. } = &self.policies;
-        let are_there = of_pools.keys().all(|id| self.pools.contains_key(id))
-            && of_volumes.keys().all(|id| self.volume(*id).is_some());
-        rule(are_there && self.policies.are_all_known(), BrokenRule::Policies)?;
-        for (id, leaving) in &self.leaving {
-            let is_left = |pool: &PoolId| self.pools.contains_key(pool) && self.volumes[id].pool != *pool;
-            let fits = self.volume(*id).is_some() && !leaving.pools.is_empty() && leaving.pools.iter().all(is_left);
-            rule(fits, BrokenRule::Leaving(*id))?;
-        }
-        for (id, records) in &self.pins {
-            let pins = self.volume(*id).map_or(&[][..], |volume| &volume.register().pins);
-            let is_pinned = |root: &u64| pins.iter().any(|pin| pin.segment.number == *root);
-            rule(records.keys().all(is_pinned), BrokenRule::Pins(*id))?;
-        }
-        for (id, origins) in &self.origins {
-            let is_known =
-                |pin: &PinId| self.pins.get(&pin.volume).is_some_and(|records| records.contains_key(&pin.root));
-            rule(self.volume(*id).is_some() && origins.iter().all(is_known), BrokenRule::Pins(*id))?;
-        }
-        for id in self.trash.keys() {
-            let of_this_name = |volume: &&Volume| self.trashed_named(volume.name.as_str()) == Some(*volume);
-            let is_alone = self.volume(*id).as_ref().is_some_and(of_this_name);
-            rule(is_alone && !self.addresses.contains_key(id), BrokenRule::Trash(*id))?;
-        }
-        let open = self.live_volumes().count();
-        rule(open == self.volume_names.len() + self.trash.len(), BrokenRule::Names)?;
-        self.check_version_20()?;
-        self.invalid_tombstone().map_or(Ok(()), |id| Err(BrokenRule::Volume(id)))?;
-        for (id, first) in &self.first_groups {
-            rule(self.pools.contains_key(id) && *first > 0, BrokenRule::Pool(*id))?;
-        }
-        self.topology().map(|_| ()).map_err(BrokenRule::Topology)
-    }
-
-    fn check_version_20(&self) -> Result<(), BrokenRule> {
-        if let Some(id) = self.attachments.keys().chain(self.incomplete.keys()).find(|id| self.volume(**id).is_none()) {
-            return Err(BrokenRule::Volume(*id));
-        }
-        let invalid = self.backup_schedules.iter().find(|(_, schedule)| !self.are_valid(&schedule.settings));
-        invalid.map_or(Ok(()), |(name, _)| Err(BrokenRule::BackupSchedule(name.clone())))
-    }
-}
-
-/// A rule of the state that does not hold: a bug, or damage that no checksum saw.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BrokenRule {
-    /// A node's id.
-    #[error("{0} is stored under the wrong ID, or its ID has not been allocated")]
-    NodeId(NodeId),
-    /// What is known of the host of a node that is not known.
-    #[error("{0} has a host record but no node record")]
-    Host(NodeId),
-    /// A device without a node or capacity.
-    #[error("device {0} has no node or no capacity, or is marked lost or out but is still in use")]
-    Device(DeviceId),
-    /// A pool whose tables are of another shape or name unknown devices.
-    #[error("the placement tables of pool {0} are inconsistent")]
-    Pool(PoolId),
-    /// A volume whose name, pool, size or generation does not fit.
-    #[error("the name, pool or register of volume {0} is inconsistent")]
-    Volume(VolumeId),
-    /// An address without a volume, of several, or that no host may have.
-    #[error("the service address of volume {0} is invalid")]
-    Address(VolumeId),
-    /// No longer reported: see `Options`.
-    #[error("volume {0} is marked as shared but does not exist")]
-    Shared(VolumeId),
-    /// The setting of a pool that is not there.
-    #[error("pool {0} has settings but does not exist")]
-    OnFull(PoolId),
-    /// A policy that is not there is used, or somebody who is not there has one.
-    #[error("a policy assignment refers to a policy, pool or volume that does not exist")]
-    Policies,
-    /// What leaves pools and is not there, or pools that are not there or are its own.
-    #[error("the pool migration record of volume {0} is inconsistent")]
-    Leaving(VolumeId),
-    /// No longer reported: see `Options`.
-    #[error("volume {0} has a quota but does not exist")]
-    Quota(VolumeId),
-    /// A snapshot or clone of what is not pinned.
-    #[error("a snapshot or clone of volume {0} has no pinned checkpoint")]
-    Pins(VolumeId),
-    /// What is in the trash and is not there, shares its name, or has an address.
-    #[error("the trash record of volume {0} is inconsistent")]
-    Trash(VolumeId),
-    /// A name without a volume.
-    #[error("a volume name refers to a volume that does not exist")]
-    Names,
-    /// Nodes and devices form no tree.
-    #[error(transparent)]
-    Topology(PlacementError),
-    /// An option of an object that does not exist, or of another scope.
-    #[error("the options of {0:?} are inconsistent")]
-    Options(Target),
-    /// A backup schedule with settings that no command accepts.
-    #[error("the settings of backup schedule {0} are invalid")]
-    BackupSchedule(Name),
 }

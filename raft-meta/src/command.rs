@@ -12,9 +12,8 @@ use crate::format::{
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
 use crate::incomplete::IncompleteCommand;
-use crate::limits::OnFull;
 use crate::name::Name;
-use crate::options::{Changes, Target};
+use crate::options::{Changes, OnFull, Target};
 use crate::policies::PolicyCommand;
 use crate::safeguards::SafeguardCommand;
 use crate::snapshots::SnapshotCommand;

@@ -141,15 +141,6 @@ impl Reason {
     }
 }
 
-/// What was made of a beat as it came.
-#[derive(Clone, Copy, Debug)]
-enum Judged {
-    Good,
-    Disk(Duration),
-    Unreachable { by: usize, of: usize },
-    Left,
-}
-
 /// What is known of a process.
 #[derive(Clone, Copy, Debug)]
 struct Process {
@@ -172,8 +163,8 @@ struct Watch {
     cloned_at: Option<Moment>,
     /// The process that said that it leaves, until another one is heard.
     left: Option<u64>,
-    /// What was made of the newest beat.
-    newest: Judged,
+    /// Why the newest beat was not good.
+    fault: Option<Reason>,
     good_at: Option<Moment>,
     /// The first beat of those that were all good, of one process and without a gap.
     steady_since: Option<Moment>,
@@ -193,7 +184,7 @@ impl Watch {
             former: None,
             cloned_at: None,
             left: None,
-            newest: Judged::Good,
+            fault: None,
             good_at: None,
             steady_since: None,
             unreachable: BTreeSet::new(),
@@ -249,9 +240,9 @@ impl Watch {
         true
     }
 
-    fn judge(&mut self, judged: Judged, now: Moment, suspect_after: Duration) {
-        self.newest = judged;
-        if !matches!(judged, Judged::Good) {
+    fn judge(&mut self, fault: Option<Reason>, now: Moment, suspect_after: Duration) {
+        self.fault = fault;
+        if fault.is_some() {
             self.steady_since = None;
             return;
         }
@@ -292,7 +283,7 @@ impl Watch {
                     Some((NodeState::Down, self.why_quiet(now, options)))
                 } else if self.state == NodeState::Up && quiet >= options.suspect_after {
                     Some((NodeState::Suspect, self.why_quiet(now, options)))
-                } else if self.state == NodeState::Suspect && is_good && matches!(self.newest, Judged::Good) {
+                } else if self.state == NodeState::Suspect && is_good && self.fault.is_none() {
                     Some((NodeState::Up, Reason::HeardAgain))
                 } else {
                     None
@@ -324,9 +315,9 @@ impl Watch {
     fn why_quiet(&self, now: Moment, options: &Options) -> Reason {
         let heard_at = self.process.map_or(self.begun_at, |process| process.heard_at);
         let age = now.since(heard_at);
-        match self.newest {
-            Judged::Disk(silent) if age < options.suspect_after => Reason::Disk(silent.saturating_add(age)),
-            Judged::Unreachable { by, of } if age < options.suspect_after => Reason::Unreachable { by, of },
+        match self.fault.filter(|_| age < options.suspect_after) {
+            Some(Reason::Disk(silent)) => Reason::Disk(silent.saturating_add(age)),
+            Some(reason @ Reason::Unreachable { .. }) => reason,
             _ => Reason::Silent(age),
         }
     }
@@ -391,16 +382,14 @@ impl Detector {
             return;
         }
         watch.unreachable = unreachable;
-        let judged = if watch.has_left() {
-            Judged::Left
+        let fault = if watch.has_left() {
+            Some(Reason::Left)
         } else if beat.disk_silent_for > disk_silent_max {
-            Judged::Disk(beat.disk_silent_for)
-        } else if by * 2 > of {
-            Judged::Unreachable { by, of }
+            Some(Reason::Disk(beat.disk_silent_for))
         } else {
-            Judged::Good
+            (by * 2 > of).then_some(Reason::Unreachable { by, of })
         };
-        watch.judge(judged, now, suspect_after);
+        watch.judge(fault, now, suspect_after);
     }
 
     /// The changes to propose now, one at most for each node; the same ones again while the metadata does not have them.

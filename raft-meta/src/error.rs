@@ -1,6 +1,6 @@
 //! Why a command was refused, or not decided; why stored bytes were refused.
 
-use crate::apply::BrokenRule;
+use crate::check::BrokenRule;
 use crate::state::NodeState;
 use xsan_placement::PlacementError;
 use xsan_types::{ClusterId, DeviceId, ErrorKind, NodeId, PoolId, RegisterError, VolumeId};

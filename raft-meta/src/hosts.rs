@@ -1,11 +1,11 @@
 //! What the metadata knows of hosts as members of the cluster (docs/design/hosts.md): where they listen, what lets new ones in, and who
 //! serves which volume. Changes go through [`crate::MetaState::apply`].
 
+use crate::command::Outcome;
 use crate::error::MetaError;
 use crate::name::Name;
 use crate::sharing::{Shared, SharedMap};
 use crate::state::{MetaState, Node, NodeState};
-use crate::{Command, Outcome};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -132,48 +132,34 @@ fn bounded(text: &str) -> Result<(), MetaError> {
 
 /// The longest prefix of `text` that has at most `bytes` bytes.
 pub(crate) fn truncated(text: &str, bytes: usize) -> &str {
-    &text[..(0..=bytes.min(text.len())).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0)]
+    &text[..text.floor_char_boundary(bytes)]
 }
 
 impl MetaState {
-    /// Applies a command that is about hosts.
-    ///
-    /// # Errors
-    /// Why it was refused; the state is unchanged then.
-    pub(crate) fn apply_host(&mut self, command: &Command) -> Result<Outcome, MetaError> {
-        match command {
-            Command::SetAuthority(authority) => self.set_authority(authority),
-            Command::AddToken { number, token, now_millis } => self.add_token(*number, token, *now_millis),
-            Command::RevokeToken { number } => {
-                self.hosts.tokens.remove(number).map(|_| Outcome::Done).ok_or(MetaError::TokenUnknown)
-            }
-            Command::AdmitNode(candidacy) => self.admit(candidacy).map(Outcome::Node),
-            Command::SetNodeAddress { node, address } => {
-                bounded(address)?;
-                let record = self.hosts.nodes.get_mut(node).ok_or(MetaError::NoNode(*node))?;
-                address.clone_into(&mut record.address);
-                Ok(Outcome::Done)
-            }
-            Command::RenameNode { node, name } => self.rename_node(*node, name),
-            Command::ReportNode { node, from, to, now_millis, reason, .. } => {
-                bounded(reason)?;
-                if self.node(*node).ok_or(MetaError::NoNode(*node))?.state != *from {
-                    // Somebody else was faster: what was seen is out of date.
-                    return Err(MetaError::Outdated);
-                }
-                self.set_node_state(*node, *to)?;
-                if let Some(record) = self.hosts.nodes.get_mut(node) {
-                    record.since_millis = *now_millis;
-                    reason.clone_into(&mut record.reason);
-                }
-                Ok(Outcome::Done)
-            }
-            Command::VolumeServed { volume, generation, node } => self.volume_served(*volume, *generation, *node),
-            _ => unreachable!("not about hosts"),
-        }
+    pub(crate) fn set_node_address(&mut self, node: NodeId, address: &str) -> Result<Outcome, MetaError> {
+        bounded(address)?;
+        self.hosts.nodes.get_mut(&node).ok_or(MetaError::NoNode(node))?.address = address.to_owned();
+        Ok(Outcome::Done)
     }
 
-    fn set_authority(&mut self, authority: &Authority) -> Result<Outcome, MetaError> {
+    pub(crate) fn report_node(
+        &mut self,
+        node: NodeId,
+        (from, to): (NodeState, NodeState),
+        now_millis: u64,
+        reason: &str,
+    ) -> Result<Outcome, MetaError> {
+        bounded(reason)?;
+        // Otherwise somebody else was faster, and what was seen is out of date.
+        (self.node(node).ok_or(MetaError::NoNode(node))?.state == from).ok_or(MetaError::Outdated)?;
+        self.set_node_state(node, to)?;
+        if let Some(record) = self.hosts.nodes.get_mut(&node) {
+            (record.since_millis, record.reason) = (now_millis, reason.to_owned());
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn set_authority(&mut self, authority: &Authority) -> Result<Outcome, MetaError> {
         if authority.certificate.len() > PEM_BYTES_MAX || authority.key.len() > PEM_BYTES_MAX {
             return Err(MetaError::TextTooLong);
         }
@@ -187,7 +173,12 @@ impl MetaState {
         }
     }
 
-    fn add_token(&mut self, number: u64, token: &TokenRecord, now_millis: u64) -> Result<Outcome, MetaError> {
+    pub(crate) fn add_token(
+        &mut self,
+        number: u64,
+        token: &TokenRecord,
+        now_millis: u64,
+    ) -> Result<Outcome, MetaError> {
         match self.hosts.tokens.get(&number) {
             // A repeat.
             Some(known) if known.secret_hash == token.secret_hash => return Ok(Outcome::Done),
@@ -325,7 +316,7 @@ impl MetaState {
         Ok(id)
     }
 
-    fn rename_node(&mut self, id: NodeId, name: &Name) -> Result<Outcome, MetaError> {
+    pub(crate) fn rename_node(&mut self, id: NodeId, name: &Name) -> Result<Outcome, MetaError> {
         if self.node_named(name.as_str()).is_some_and(|node| node.id != id) {
             return Err(MetaError::NameTaken);
         }
@@ -334,7 +325,7 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    fn volume_served(
+    pub(crate) fn volume_served(
         &mut self,
         volume: VolumeId,
         generation: Generation,

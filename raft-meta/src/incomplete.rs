@@ -72,9 +72,7 @@ impl MetaState {
     pub(crate) fn apply_incomplete(&mut self, command: &IncompleteCommand) -> Result<Outcome, MetaError> {
         match command {
             IncompleteCommand::Create { name, pool, size, ack, policy, mark } => {
-                self.policies.known(policy.as_ref())?;
-                let volume = self.create_volume(name, *pool, *size, *ack)?;
-                self.policies.of_volumes.extend(policy.clone().map(|policy| (volume, policy)));
+                let volume = self.create_volume(name, *pool, *size, *ack, policy.as_ref())?;
                 self.mark_incomplete(volume, mark);
                 return Ok(Outcome::Volume(volume));
             }

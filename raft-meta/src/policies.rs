@@ -122,11 +122,6 @@ impl From<PolicyCommand> for Command {
 }
 
 impl Policies {
-    /// Whether all that are used are there.
-    pub(crate) fn are_all_known(&self) -> bool {
-        self.of_pools.values().chain(self.of_volumes.values()).all(|used| self.named.contains_key(used))
-    }
-
     pub(crate) fn known(&self, name: Option<&Name>) -> Result<(), MetaError> {
         let is_known = name.is_none_or(|name| self.named.contains_key(name));
         if is_known { Ok(()) } else { Err(MetaError::NoPolicy) }
@@ -228,10 +223,7 @@ impl MetaState {
             }
             PolicyCommand::SetReservable { iops } => self.reservable_iops = *iops,
             PolicyCommand::CreateVolume { name, pool, size, ack, policy } => {
-                self.policies.known(Some(policy))?;
-                let volume = self.create_volume(name, *pool, *size, *ack)?;
-                self.policies.of_volumes.insert(volume, policy.clone());
-                return Ok(Outcome::Volume(volume));
+                return self.create_volume(name, *pool, *size, *ack, Some(policy)).map(Outcome::Volume);
             }
         }
         Ok(Outcome::Done)

@@ -3,11 +3,11 @@
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::OPTIONS_SINCE;
-use crate::limits::OnFull;
-use crate::options::{Changes, ON_FULL, QUOTA, REBUILD_AFTER, SHARED, Target, UNPROTECTED_WRITES};
+use crate::options::{
+    Changes, ON_FULL, OnFull, QUOTA, REBUILD_AFTER, SHARED, Target, UNPROTECTED_WRITES, UnprotectedWrites,
+};
 use crate::safeguards::SafeguardCommand;
 use crate::state::MetaState;
-use crate::unprotected::UnprotectedWrites;
 use xsan_types::PoolId;
 
 impl MetaState {

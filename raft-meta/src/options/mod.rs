@@ -1,9 +1,11 @@
 //! Options: the tagged settings of volumes, pools and policies (docs/design/metadata.md#options). `table.rs` declares them.
 
 mod table;
+mod typed;
 mod value;
 
 pub use table::*;
+pub use typed::{OnFull, UnprotectedWrites};
 pub use value::{Kind, parse_percent};
 
 use crate::command::{Command, Outcome};
