@@ -213,30 +213,17 @@ pub struct Stored {
 impl Core {
     /// A replica as it was found. A single voter leads at once.
     pub fn new(stored: Stored, ticks: Ticks, seed: u64, automatic_voters: bool) -> Self {
-        Self::with_guard(stored, ticks, seed, automatic_voters, None)
+        Self { automatic_voters, ..Self::unstarted(stored, ticks, seed, None) }.started()
     }
 
-    pub(super) fn with_guard(
-        stored: Stored,
-        ticks: Ticks,
-        seed: u64,
-        automatic_voters: bool,
-        guard: Option<Guard>,
-    ) -> Self {
-        let snapshot = encode_raft_snapshot(&stored.machine).into();
-        let mut core = Self { automatic_voters, ..Self::unstarted(stored, snapshot, ticks, seed, guard) };
-        core.draw_timeout();
-        core.elect_itself();
-        core
+    pub(super) fn started(mut self) -> Self {
+        self.snapshot = encode_raft_snapshot(&self.machine).into();
+        self.draw_timeout();
+        self.elect_itself();
+        self
     }
 
-    pub(super) fn unstarted(
-        stored: Stored,
-        snapshot: Arc<[u8]>,
-        ticks: Ticks,
-        seed: u64,
-        guard: Option<Guard>,
-    ) -> Self {
+    pub(super) fn unstarted(stored: Stored, ticks: Ticks, seed: u64, guard: Option<Guard>) -> Self {
         let Stored { replica, start, machine, base, mut state, entries } = stored;
         // The snapshot is of agreed entries only.
         state.commit = state.commit.max(machine.index).min(base.0 + entries.len() as u64);
@@ -270,7 +257,7 @@ impl Core {
             ticks,
             dice: mix(seed),
             node,
-            snapshot,
+            snapshot: Arc::default(),
             machine,
             proposals: Proposals::default(),
             reads: Reads::default(),
@@ -285,7 +272,7 @@ impl Core {
             outgoing: BTreeMap::new(),
             incoming: None,
             installing: None,
-            automatic_voters: false,
+            automatic_voters: true,
             guard,
             observer: None,
             fetches: BTreeMap::new(),
@@ -315,11 +302,6 @@ impl Core {
             members: self.machine.members.clone(),
             faulty: self.fault.is_some(),
         }
-    }
-
-    /// What of the status changes from one entry to the next: term, leader, last entry applied, whether it has stopped.
-    pub fn glance(&self) -> (u64, Option<ReplicaId>, u64, bool) {
-        (self.node.raft.term, self.leader(), self.machine.index, self.fault.is_some())
     }
 
     pub(super) fn leader(&self) -> Option<ReplicaId> {

@@ -11,7 +11,6 @@ use crate::raft::format::{HardState, LogHeader, decode_raft_snapshot};
 use crate::raft::library::{from_conf_state, from_entry, to_conf_change, to_snapshot};
 use crate::raft::machine::{Applied, Machine};
 use crate::raft::message::{Agreement, Body, ENTRIES_BYTES_MAX, Kind};
-use crate::raft::requests::question;
 use crate::raft::transfer::{Outgoing, Quiet, Received, receive};
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, Message as RaftMessage, MessageType};
 use raft::{Ready, SnapshotStatus};
@@ -33,9 +32,8 @@ impl Core {
             }
             let mut ready = self.node.ready();
             for read in ready.take_read_states() {
-                let asked = Origin::decode(&read.request_ctx).filter(|origin| origin.start == self.start);
-                if let Some(origin) = asked.filter(|origin| origin.replica == self.replica) {
-                    self.reads.confirm(origin.sequence, read.index);
+                if let Some(sequence) = Origin::decode(&read.request_ctx).and_then(|origin| self.own(origin)) {
+                    self.reads.confirm(sequence, read.index);
                 }
             }
             // A leader sends while it writes; everybody else only says what is durable. So does a leader whose term is not:
@@ -161,8 +159,6 @@ impl Core {
                     self.answers.push(Answer::Proposed(ticket, outcome));
                 }
             }
-            // Ours are still waiting under another number, or were answered.
-            Applied::Skipped(_) => {}
             Applied::Change(steps) => match self.node.apply_conf_change(&to_conf_change(&steps)) {
                 Ok(state) => self.configure(&state, &steps),
                 // The same on every replica: the entry does nothing.
@@ -264,7 +260,8 @@ impl Core {
             return;
         }
         if let Some(sequence) = self.reads.ask() {
-            self.node.read_index(question(Origin { replica: self.replica, start: self.start, sequence }));
+            // No other replica, and no other start of this one, uses the same context.
+            self.node.read_index(Origin { replica: self.replica, start: self.start, sequence }.encode());
         }
     }
 

@@ -1,7 +1,6 @@
 //! What stands in the log of the agreement, in our own words and bytes; the library's types stay in `library`.
 
 use crate::format::{COMMAND_BYTES_MAX, NUMBER_MAX};
-use crate::raft::bytes::Put;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use xsan_types::NodeId;
@@ -44,11 +43,11 @@ pub struct Origin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// It votes.
-    Voter,
+    Voter = 0,
     /// It gets everything and does not vote.
-    Learner,
+    Learner = 1,
     /// It is no longer a member.
-    Removed,
+    Removed = 2,
 }
 
 /// One replica's part of a membership change.
@@ -99,13 +98,14 @@ pub(crate) const ENTRY_HEADER_BYTES: usize = 8 + 8 + 1 + 4;
 pub const ENTRY_BYTES_MAX: usize = ENTRY_HEADER_BYTES + ORIGIN_BYTES + COMMAND_BYTES_MAX;
 const _: () = assert!(4 + STEPS_MAX * STEP_BYTES <= COMMAND_BYTES_MAX);
 
+/// Encodes a count or a length.
+pub(crate) fn length(length: usize) -> [u8; 4] {
+    u32::try_from(length).expect("lengths are bounded before they are written").to_le_bytes()
+}
+
 impl Origin {
     pub(crate) fn encode(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(ORIGIN_BYTES);
-        bytes.put_u64(self.replica.0);
-        bytes.put_u64(self.start);
-        bytes.put_u64(self.sequence);
-        bytes
+        [self.replica.0, self.start, self.sequence].map(u64::to_le_bytes).concat()
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Self> {
@@ -121,15 +121,11 @@ impl Origin {
 
 pub(crate) fn encode_steps(steps: &[Step]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(4 + steps.len() * STEP_BYTES);
-    bytes.put_len(steps.len());
+    bytes.extend(length(steps.len()));
     for step in steps {
-        bytes.put_u64(step.replica.0);
-        bytes.put_u32(step.node.0);
-        bytes.put_u8(match step.role {
-            Role::Voter => 0,
-            Role::Learner => 1,
-            Role::Removed => 2,
-        });
+        bytes.extend(step.replica.0.to_le_bytes());
+        bytes.extend(step.node.0.to_le_bytes());
+        bytes.push(step.role as u8);
     }
     bytes
 }
@@ -140,12 +136,7 @@ pub(crate) fn decode_steps(bytes: &[u8]) -> Option<Vec<Step>> {
     let mut steps = Vec::with_capacity(count);
     for _ in 0..count {
         let (replica, node) = (ReplicaId(reader.u64()?), NodeId(reader.u32()?));
-        let role = match reader.u8()? {
-            0 => Role::Voter,
-            1 => Role::Learner,
-            2 => Role::Removed,
-            _ => return None,
-        };
+        let role = *[Role::Voter, Role::Learner, Role::Removed].get(usize::from(reader.u8()?))?;
         if replica.0 == 0 || steps.iter().any(|step: &Step| step.replica == replica) {
             return None;
         }
@@ -156,18 +147,18 @@ pub(crate) fn decode_steps(bytes: &[u8]) -> Option<Vec<Step>> {
 
 /// Appends an entry: index u64, term u64, kind u8, length u32, body.
 pub(crate) fn put_entry(bytes: &mut Vec<u8>, entry: &LogEntry) {
-    bytes.put_u64(entry.index);
-    bytes.put_u64(entry.term);
+    bytes.extend(entry.index.to_le_bytes());
+    bytes.extend(entry.term.to_le_bytes());
     let (kind, head, tail): (u8, Vec<u8>, &[u8]) = match &entry.payload {
         Payload::Empty => (0, Vec::new(), &[]),
         Payload::Command { origin, envelope } => (1, origin.encode(), envelope),
         Payload::Change(steps) => (2, encode_steps(steps), &[]),
         Payload::Leave => (3, Vec::new(), &[]),
     };
-    bytes.put_u8(kind);
-    bytes.put_len(head.len() + tail.len());
-    bytes.put(&head);
-    bytes.put(tail);
+    bytes.push(kind);
+    bytes.extend(length(head.len() + tail.len()));
+    bytes.extend_from_slice(&head);
+    bytes.extend_from_slice(tail);
 }
 
 /// Takes an entry from the front.

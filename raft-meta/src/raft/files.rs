@@ -20,24 +20,14 @@ use xsan_types::{ClusterId, ErrorKind, NodeId};
 
 /// The open log.
 pub(crate) struct Files {
-    directory: Arc<dyn Directory>,
-    header: LogHeader,
+    pub directory: Arc<dyn Directory>,
+    pub header: LogHeader,
     /// `None` while the directory still holds the files of a damaged replica.
     log: Option<Box<dyn AppendFile>>,
     frames: u64,
 }
 
 impl Files {
-    /// Where they are.
-    pub(crate) fn directory(&self) -> &Arc<dyn Directory> {
-        &self.directory
-    }
-
-    /// The start count in the header.
-    pub(crate) fn start(&self) -> u64 {
-        self.header.start
-    }
-
     /// Whether the files in the directory belong to this replica.
     pub(crate) fn exist(&self) -> bool {
         self.log.is_some()
@@ -207,13 +197,19 @@ fn refuse_used_log(log: Option<Vec<u8>>) -> Result<(), FormatError> {
     if is_unused { Ok(()) } else { Err(FormatError::SnapshotMissing { file: RAFT_SNAPSHOT_FILE }) }
 }
 
-/// The snapshot comes last: a log without one is a creation that was cut short, and is made anew.
-async fn write_new(directory: &Arc<dyn Directory>, machine: Machine, replica: ReplicaId) -> Result<(), FormatError> {
+/// Names and contents of the files of a replica that starts from `machine`, in the order in which they must be written: a log
+/// without a snapshot is an interrupted creation, and is made anew.
+pub fn new_replica_files(machine: &Machine, replica: ReplicaId) -> [(&'static str, Vec<u8>); 2] {
     let (cluster, index, term) = (machine.state.cluster, machine.index, machine.term);
     let header = LogHeader { cluster, replica, start: 0, base_index: index, base_term: term };
-    let state = HardState { term, vote: 0, commit: index };
-    directory.replace_atomic(RAFT_LOG_FILE, encode_log(&header, &state, &[])).await?;
-    directory.replace_atomic(RAFT_SNAPSHOT_FILE, encode_raft_snapshot(&machine)).await?;
+    let log = encode_log(&header, &HardState { term, vote: 0, commit: index }, &[]);
+    [(RAFT_LOG_FILE, log), (RAFT_SNAPSHOT_FILE, encode_raft_snapshot(machine))]
+}
+
+async fn write_new(directory: &Arc<dyn Directory>, machine: Machine, replica: ReplicaId) -> Result<(), FormatError> {
+    for (name, bytes) in new_replica_files(&machine, replica) {
+        directory.replace_atomic(name, bytes).await?;
+    }
     Ok(())
 }
 

@@ -8,8 +8,7 @@ use crate::format::{
     CRC_AT, LOG_HEADER_BYTES as COMMON_BYTES, NUMBER_MAX, SNAPSHOT_VERSION, crc_holds, file_header, read_header, seal,
 };
 use crate::migration::snapshot::{decode_state, put_state};
-use crate::raft::bytes::Put;
-use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, ReplicaId, put_entry, read_entries};
+use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, ReplicaId, length, put_entry, read_entries};
 use crate::raft::machine::{Configuration, Machine, Member, Session};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +82,7 @@ pub(crate) fn is_intact(file: &str, bytes: &[u8]) -> bool {
 pub fn encode_log(header: &LogHeader, state: &HardState, entries: &[LogEntry]) -> Vec<u8> {
     let mut bytes = file_header(LOG_MAGIC, RAFT_LOG_VERSION, header.cluster);
     for number in [header.replica.0, header.start, header.base_index, header.base_term] {
-        bytes.put_u64(number);
+        bytes.extend(number.to_le_bytes());
     }
     seal(&mut bytes, CRC_AT);
     bytes.extend(encode_frames(1, state, entries).concat());
@@ -103,15 +102,15 @@ pub fn encode_frames(number: u64, state: &HardState, entries: &[LogEntry]) -> Ve
         }
         rest = rest.get(count..).unwrap_or_default();
         let mut bytes = Vec::with_capacity(RAFT_FRAME_HEADER_BYTES + FRAME_STATE_BYTES + body.len());
-        bytes.put(&FRAME_MARKER);
-        bytes.put_len(FRAME_STATE_BYTES + body.len());
-        bytes.put_u64(number + frames.len() as u64);
-        bytes.put_u32(0);
+        bytes.extend_from_slice(&FRAME_MARKER);
+        bytes.extend(length(FRAME_STATE_BYTES + body.len()));
+        bytes.extend((number + frames.len() as u64).to_le_bytes());
+        bytes.extend([0; 4]);
         for field in [state.term, state.vote, state.commit] {
-            bytes.put_u64(field);
+            bytes.extend(field.to_le_bytes());
         }
-        bytes.put_len(count);
-        bytes.put(&body);
+        bytes.extend(length(count));
+        bytes.extend_from_slice(&body);
         seal(&mut bytes, FRAME_CRC_AT);
         frames.push(bytes);
         if rest.is_empty() {
@@ -254,9 +253,9 @@ pub fn decode_raft_log(log: &[u8]) -> Result<RaftLog, FormatError> {
 }
 
 fn put_replicas(bytes: &mut Vec<u8>, replicas: &[ReplicaId]) {
-    bytes.put_len(replicas.len());
+    bytes.extend(length(replicas.len()));
     for replica in replicas {
-        bytes.put_u64(replica.0);
+        bytes.extend(replica.0.to_le_bytes());
     }
 }
 
@@ -269,23 +268,23 @@ fn read_replicas(reader: &mut Reader<'_>) -> Option<Vec<ReplicaId>> {
 pub fn encode_raft_snapshot(machine: &Machine) -> Vec<u8> {
     let mut bytes = file_header(SNAPSHOT_MAGIC, machine.state.version().min(SNAPSHOT_VERSION), machine.state.cluster);
     for number in [machine.index, machine.term, machine.digest] {
-        bytes.put_u64(number);
+        bytes.extend(number.to_le_bytes());
     }
     let configuration = &machine.configuration;
     for list in [&configuration.voters, &configuration.learners, &configuration.outgoing, &configuration.learners_next]
     {
         put_replicas(&mut bytes, list);
     }
-    bytes.put_len(machine.members.len());
+    bytes.extend(length(machine.members.len()));
     for (replica, member) in &machine.members {
-        bytes.put_u64(replica.0);
-        bytes.put_u32(member.node.0);
-        bytes.put_u64(member.since);
+        bytes.extend(replica.0.to_le_bytes());
+        bytes.extend(member.node.0.to_le_bytes());
+        bytes.extend(member.since.to_le_bytes());
     }
-    bytes.put_len(machine.sessions.len());
+    bytes.extend(length(machine.sessions.len()));
     for (replica, session) in &machine.sessions {
         for number in [replica.0, session.start, session.sequence] {
-            bytes.put_u64(number);
+            bytes.extend(number.to_le_bytes());
         }
     }
     let mut bytes = put_state(bytes, &machine.state);

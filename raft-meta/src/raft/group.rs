@@ -41,8 +41,6 @@ pub struct GroupOptions {
     pub tick: Duration,
     /// Times in ticks.
     pub ticks: Ticks,
-    /// The leader makes learners voters and voters learners by itself ([`crate::raft::voters`]).
-    pub automatic_voters: bool,
 }
 
 impl GroupOptions {
@@ -56,7 +54,7 @@ impl Default for GroupOptions {
     fn default() -> Self {
         // Heartbeats every 100 ms; a silent leader is replaced after 0.8 to 1.1 s; callers wait 10 s for an outcome.
         let ticks = Ticks { heartbeat: 1, election: 8, answer: 100, resend: 3, transfer: 30 };
-        Self { log_bytes_max: 4 << 20, tick: Duration::from_millis(100), ticks, automatic_voters: true }
+        Self { log_bytes_max: 4 << 20, tick: Duration::from_millis(100), ticks }
     }
 }
 
@@ -96,17 +94,6 @@ struct Shared {
     /// The last reading that the replica has acted on.
     clocks: watch::Sender<ClockReading>,
     continuity: Mutex<continuity::Continuity>,
-}
-
-/// What a replica does about faults that Raft does not expect.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    /// It stops.
-    Plain,
-    /// See [`RaftGroup::open_or_replace`].
-    Replacing,
-    /// See [`RaftGroup::open_guarded`].
-    Guarded,
 }
 
 /// The state that readers see. It never goes back: while an empty replica catches up, the last known state stays.
@@ -179,32 +166,20 @@ impl RaftGroup {
         options: GroupOptions,
     ) -> Result<Self, FormatError> {
         let opened = files::open(directory, 0).await?;
-        Ok(Self::start(env, opened, transport, options, Mode::Plain, Arc::default()).await)
+        Ok(Self::start(env, opened, transport, options, None).await)
     }
 
-    /// As [`RaftGroup::open`], but a replica that is damaged or missing, or that turns out later to have lost entries, is replaced
-    /// by an empty one of `cluster` (docs/design/metadata.md#damaged-replicas). The replacement has a new id, because the old one may have
-    /// forgotten a vote. Its [`Status::applied`] is 0 until the leader has made it a learner; files that could not be opened are unchanged
-    /// until then.
+    /// As [`RaftGroup::open`], for a host. The replica repeats every failed write.
+    ///
+    /// One that is damaged or missing, or that turns out later to have lost entries, is replaced by an empty one of `cluster`
+    /// (docs/design/metadata.md#damaged-replicas). That has a new id, because the old one may have forgotten a vote. Its
+    /// [`Status::applied`] is 0 until the leader has made it a learner; files that could not be opened are unchanged until then.
+    ///
+    /// The host may have been restored from an image (docs/design/history.md), so the replica handles no message before
+    /// [`RaftGroup::allow_messages`], and neither leads nor votes before [`RaftGroup::allow_elections`].
     ///
     /// # Errors
     /// The files are of a newer release, or the file system refused.
-    pub async fn open_or_replace(
-        env: &Env,
-        directory: Arc<dyn Directory>,
-        transport: Arc<dyn RaftTransport>,
-        options: GroupOptions,
-        cluster: ClusterId,
-    ) -> Result<Self, FormatError> {
-        Self::open_repairing(env, directory, transport, options, cluster, Mode::Replacing).await
-    }
-
-    /// As [`RaftGroup::open_or_replace`], for a host that may have been restored from an image (docs/design/history.md). The replica
-    /// handles no message before [`RaftGroup::allow_messages`], and neither leads nor votes before [`RaftGroup::allow_elections`].
-    /// It repeats every failed write.
-    ///
-    /// # Errors
-    /// As [`RaftGroup::open_or_replace`].
     pub async fn open_guarded(
         env: &Env,
         directory: Arc<dyn Directory>,
@@ -212,32 +187,21 @@ impl RaftGroup {
         options: GroupOptions,
         cluster: ClusterId,
     ) -> Result<Self, FormatError> {
-        Self::open_repairing(env, directory, transport, options, cluster, Mode::Guarded).await
-    }
-
-    async fn open_repairing(
-        env: &Env,
-        directory: Arc<dyn Directory>,
-        transport: Arc<dyn RaftTransport>,
-        options: GroupOptions,
-        cluster: ClusterId,
-        mode: Mode,
-    ) -> Result<Self, FormatError> {
         let known = Arc::<KnownHistory>::default();
         if let Some(stored) = directory.read(HISTORY_FILE).await?.as_deref().and_then(Statement::of_file) {
             known.learn("an earlier run of this daemon", &stored);
         }
         // Otherwise a restored replica could take the outcome of a forgotten proposal for that of a new one.
-        let skipped_starts = if mode == Mode::Guarded { env.random() % SKIPPED_MAX } else { 0 };
+        let skipped_starts = env.random() % SKIPPED_MAX;
         let damage = match files::open(Arc::clone(&directory), skipped_starts).await {
-            Ok(opened) => return Ok(Self::start(env, opened, transport, options, mode, known).await),
+            Ok(opened) => return Ok(Self::start(env, opened, transport, options, Some(known)).await),
             Err(error) => error,
         };
         if !files::is_damage(&directory, &damage).await {
             return Err(damage);
         }
         let replacement = files::replacement(directory, draw_replica(env), cluster);
-        let group = Self::start(env, replacement, transport, options, mode, known).await;
+        let group = Self::start(env, replacement, transport, options, Some(known)).await;
         group.shared.condition.lock().damage = Some(damage.to_string());
         Ok(group)
     }

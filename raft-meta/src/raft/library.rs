@@ -6,10 +6,10 @@
 use crate::raft::entry::{LogEntry, Origin, Payload, ReplicaId, Role, Step, decode_steps, encode_steps};
 use crate::raft::format::HardState;
 use crate::raft::machine::Configuration;
-use crate::raft::message::{Agreement, Kind};
+use crate::raft::message::{Agreement, KINDS, Kind};
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType,
-    HardState as RaftHardState, Message, MessageType, Snapshot,
+    HardState as RaftHardState, Message, Snapshot,
 };
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::Cell;
@@ -205,44 +205,9 @@ pub(crate) fn from_entry(entry: &Entry) -> LogEntry {
     LogEntry { index: entry.index, term: entry.term, payload }
 }
 
-fn kind_of(kind: MessageType) -> Option<Kind> {
-    Some(match kind {
-        MessageType::MsgPropose => Kind::Propose,
-        MessageType::MsgAppend => Kind::Append,
-        MessageType::MsgAppendResponse => Kind::AppendResponse,
-        MessageType::MsgRequestVote => Kind::RequestVote,
-        MessageType::MsgRequestVoteResponse => Kind::RequestVoteResponse,
-        MessageType::MsgHeartbeat => Kind::Heartbeat,
-        MessageType::MsgHeartbeatResponse => Kind::HeartbeatResponse,
-        MessageType::MsgTimeoutNow => Kind::TimeoutNow,
-        MessageType::MsgReadIndex => Kind::ReadIndex,
-        MessageType::MsgReadIndexResp => Kind::ReadIndexResponse,
-        MessageType::MsgRequestPreVote => Kind::RequestPreVote,
-        MessageType::MsgRequestPreVoteResponse => Kind::RequestPreVoteResponse,
-        _ => return None,
-    })
-}
-
-fn type_of(kind: Kind) -> MessageType {
-    match kind {
-        Kind::Propose => MessageType::MsgPropose,
-        Kind::Append => MessageType::MsgAppend,
-        Kind::AppendResponse => MessageType::MsgAppendResponse,
-        Kind::RequestVote => MessageType::MsgRequestVote,
-        Kind::RequestVoteResponse => MessageType::MsgRequestVoteResponse,
-        Kind::Heartbeat => MessageType::MsgHeartbeat,
-        Kind::HeartbeatResponse => MessageType::MsgHeartbeatResponse,
-        Kind::TimeoutNow => MessageType::MsgTimeoutNow,
-        Kind::ReadIndex => MessageType::MsgReadIndex,
-        Kind::ReadIndexResponse => MessageType::MsgReadIndexResp,
-        Kind::RequestPreVote => MessageType::MsgRequestPreVote,
-        Kind::RequestPreVoteResponse => MessageType::MsgRequestPreVoteResponse,
-    }
-}
-
 /// What goes over the wire; `None` for what does not (snapshots have their own way).
 pub(crate) fn from_message(message: &Message) -> Option<Agreement> {
-    let kind = kind_of(message.get_msg_type())?;
+    let (kind, _) = KINDS.into_iter().find(|(_, it)| *it == message.get_msg_type())?;
     let read = matches!(kind, Kind::ReadIndex | Kind::ReadIndexResponse);
     let (context, entries) = match message.entries.first() {
         // A read's context travels as the data of an entry.
@@ -265,7 +230,7 @@ pub(crate) fn from_message(message: &Message) -> Option<Agreement> {
 
 pub(crate) fn to_message(from: ReplicaId, to: ReplicaId, agreement: Agreement) -> Message {
     let mut message = Message::default();
-    message.set_msg_type(type_of(agreement.kind));
+    message.set_msg_type(KINDS[agreement.kind as usize].1);
     (message.from, message.to) = (from.0, to.0);
     (message.term, message.log_term, message.index) = (agreement.term, agreement.log_term, agreement.index);
     (message.commit, message.commit_term) = (agreement.commit, agreement.commit_term);

@@ -88,12 +88,10 @@ pub struct Machine {
 /// What an entry did.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
-    /// Nothing that anybody waits for.
+    /// Nothing that anybody waits for. That includes a repeated or overtaken proposal, which waits under another number or was answered.
     Nothing,
     /// A command, now or never again.
     Command(Origin, Result<Outcome, MetaError>),
-    /// A repeat, or a proposal that a newer one of the same origin has overtaken: it is not applied, now or later.
-    Skipped(Origin),
     /// The members change; the caller puts the configuration that follows into [`Machine::configure`].
     Change(Vec<Step>),
     /// The joint time ends.
@@ -122,7 +120,7 @@ impl Machine {
                     self.sessions.insert(origin.replica, Session { start: origin.start, sequence: origin.sequence });
                     Applied::Command(*origin, self.apply_command(&command, entry.term))
                 } else {
-                    Applied::Skipped(*origin)
+                    Applied::Nothing
                 }
             }
         };

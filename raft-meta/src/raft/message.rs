@@ -4,8 +4,8 @@
 //! Integrity on the way is the transport's: it checks its frames and knows who is at the other end.
 
 use crate::format::NUMBER_MAX;
-use crate::raft::bytes::Put;
-use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, Payload, ReplicaId, put_entry, read_entries};
+use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, Payload, ReplicaId, length, put_entry, read_entries};
+use raft::eraftpb::MessageType;
 use xsan_types::ClusterId;
 use xsan_types::bytes::Reader;
 
@@ -22,10 +22,11 @@ pub const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 /// Largest context of a vote or heartbeat; ours have 16 bytes.
 const CONTEXT_BYTES_MAX: usize = 64;
 
-/// What a message of the agreement is about; the names are the library's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a message of the agreement is about. The names are the library's, and the order is that of their numbers in messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
     /// Proposals on their way to the leader.
+    #[default]
     Propose,
     /// Entries for a follower.
     Append,
@@ -51,20 +52,20 @@ pub enum Kind {
     RequestPreVoteResponse,
 }
 
-/// Kinds by their number in messages.
-const KINDS: [Kind; 12] = [
-    Kind::Propose,
-    Kind::Append,
-    Kind::AppendResponse,
-    Kind::RequestVote,
-    Kind::RequestVoteResponse,
-    Kind::Heartbeat,
-    Kind::HeartbeatResponse,
-    Kind::TimeoutNow,
-    Kind::ReadIndex,
-    Kind::ReadIndexResponse,
-    Kind::RequestPreVote,
-    Kind::RequestPreVoteResponse,
+/// The kinds by their number in messages, each with the library's type.
+pub(super) const KINDS: [(Kind, MessageType); 12] = [
+    (Kind::Propose, MessageType::MsgPropose),
+    (Kind::Append, MessageType::MsgAppend),
+    (Kind::AppendResponse, MessageType::MsgAppendResponse),
+    (Kind::RequestVote, MessageType::MsgRequestVote),
+    (Kind::RequestVoteResponse, MessageType::MsgRequestVoteResponse),
+    (Kind::Heartbeat, MessageType::MsgHeartbeat),
+    (Kind::HeartbeatResponse, MessageType::MsgHeartbeatResponse),
+    (Kind::TimeoutNow, MessageType::MsgTimeoutNow),
+    (Kind::ReadIndex, MessageType::MsgReadIndex),
+    (Kind::ReadIndexResponse, MessageType::MsgReadIndexResp),
+    (Kind::RequestPreVote, MessageType::MsgRequestPreVote),
+    (Kind::RequestPreVoteResponse, MessageType::MsgRequestPreVoteResponse),
 ];
 /// Numbers of the snapshot's messages follow those of [`KINDS`] with a gap.
 const CHUNK: u8 = 32;
@@ -72,7 +73,7 @@ const CHUNK_ACK: u8 = 33;
 const FETCH: u8 = 34;
 
 /// A message of the agreement.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Agreement {
     /// What it is about.
     pub kind: Kind,
@@ -170,44 +171,43 @@ pub enum MessageError {
 /// The bytes of a message.
 pub fn encode(message: &Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(128);
-    bytes.put_u16(MESSAGE_VERSION);
-    bytes.put(&message.cluster.0.to_le_bytes());
-    bytes.put_u64(message.from.0);
-    bytes.put_u64(message.to.0);
+    bytes.extend(MESSAGE_VERSION.to_le_bytes());
+    bytes.extend_from_slice(&message.cluster.0.to_le_bytes());
+    bytes.extend(message.from.0.to_le_bytes());
+    bytes.extend(message.to.0.to_le_bytes());
     match &message.body {
         Body::Agreement(agreement) => put_agreement(&mut bytes, agreement),
         Body::Chunk { term, index, total, offset, bytes: piece } => {
-            bytes.put_u8(CHUNK);
+            bytes.push(CHUNK);
             for number in [term, index, total, offset] {
-                bytes.put_u64(*number);
+                bytes.extend(number.to_le_bytes());
             }
-            bytes.put_len(piece.len());
-            bytes.put(piece);
+            bytes.extend(length(piece.len()));
+            bytes.extend_from_slice(piece);
         }
         Body::ChunkAck { index, received } => {
-            bytes.put_u8(CHUNK_ACK);
-            bytes.put_u64(*index);
-            bytes.put_u64(*received);
+            bytes.push(CHUNK_ACK);
+            bytes.extend(index.to_le_bytes());
+            bytes.extend(received.to_le_bytes());
         }
         Body::Fetch { after } => {
-            bytes.put_u8(FETCH);
-            bytes.put_u64(*after);
+            bytes.push(FETCH);
+            bytes.extend(after.to_le_bytes());
         }
     }
     bytes
 }
 
 fn put_agreement(bytes: &mut Vec<u8>, agreement: &Agreement) {
-    let number = KINDS.iter().position(|kind| *kind == agreement.kind).expect("every kind has a number");
-    bytes.put_u8(u8::try_from(number).expect("few"));
+    bytes.push(agreement.kind as u8);
     let Agreement { term, log_term, index, commit, commit_term, reject_hint, .. } = agreement;
     for field in [term, log_term, index, commit, commit_term, reject_hint] {
-        bytes.put_u64(*field);
+        bytes.extend(field.to_le_bytes());
     }
-    bytes.put_u8(u8::from(agreement.reject));
-    bytes.put_len(agreement.context.len());
-    bytes.put(&agreement.context);
-    bytes.put_len(agreement.entries.len());
+    bytes.push(u8::from(agreement.reject));
+    bytes.extend(length(agreement.context.len()));
+    bytes.extend_from_slice(&agreement.context);
+    bytes.extend(length(agreement.entries.len()));
     for entry in &agreement.entries {
         put_entry(bytes, entry);
     }
@@ -245,7 +245,7 @@ fn read_message(mut reader: Reader<'_>) -> Option<Message> {
         }
         CHUNK_ACK => Body::ChunkAck { index: read_number(&mut reader)?, received: read_number(&mut reader)? },
         FETCH => Body::Fetch { after: read_number(&mut reader)? },
-        number => Body::Agreement(read_agreement(*KINDS.get(usize::from(number))?, &mut reader)?),
+        number => Body::Agreement(read_agreement(KINDS.get(usize::from(number))?.0, &mut reader)?),
     };
     if from.0 == 0 || to.0 == 0 || from == to {
         return None;
@@ -263,17 +263,9 @@ fn read_agreement(kind: Kind, reader: &mut Reader<'_>) -> Option<Agreement> {
         *number = read_number(reader)?;
     }
     let [term, log_term, index, commit, commit_term, reject_hint] = numbers;
-    let reject = match reader.u8()? {
-        0 => false,
-        1 => true,
-        _ => return None,
-    };
-    let context = reader.sized()?;
-    if context.len() > CONTEXT_BYTES_MAX {
-        return None;
-    }
+    let reject = reader.u8().filter(|flag| *flag <= 1)? == 1;
+    let context = reader.sized().filter(|context| context.len() <= CONTEXT_BYTES_MAX)?.to_vec();
     let entries = read_entries(reader)?;
-    let context = context.to_vec();
     let agreement =
         Agreement { kind, term, log_term, index, commit, commit_term, reject, reject_hint, context, entries };
     agreement.is_sound().then_some(agreement)
@@ -282,18 +274,7 @@ fn read_agreement(kind: Kind, reader: &mut Reader<'_>) -> Option<Agreement> {
 impl Agreement {
     /// A message of this kind with nothing in it.
     pub fn new(kind: Kind) -> Self {
-        Self {
-            kind,
-            term: 0,
-            log_term: 0,
-            index: 0,
-            commit: 0,
-            commit_term: 0,
-            reject: false,
-            reject_hint: 0,
-            context: Vec::new(),
-            entries: Vec::new(),
-        }
+        Self { kind, ..Self::default() }
     }
 
     /// What every sender keeps to, whatever state it is in. The library trusts these without looking.

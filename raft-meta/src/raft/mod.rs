@@ -2,16 +2,15 @@
 //!
 //! [`Core`] is pure: ticks, messages and requests in; messages, writes and answers out. [`RaftGroup`] is the shell around it:
 //! one task that owns the core and its files, and makes of it a [`crate::Consensus`]. The library is known to
-//! `library`, `core`, `drive`, `elections`, `observer` and `fan_out` alone. Reading order: [`entry`], [`machine`], [`message`], [`mod@format`], [`core`],
+//! `library`, `message`, `core`, `drive`, `elections`, `observer` and `fan_out` alone. Reading order: [`entry`], [`machine`], [`message`], [`mod@format`], [`core`],
 //! `drive`, `files`, [`group`], [`voters`], [`inspect`].
 
-mod bytes;
 pub mod core;
 mod drive;
 mod elections;
 pub mod entry;
 mod fan_out;
-mod files;
+pub(crate) mod files;
 pub mod format;
 pub mod group;
 pub mod inspect;

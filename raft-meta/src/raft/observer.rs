@@ -11,7 +11,6 @@ use crate::raft::library::from_entry;
 use crate::raft::message::{Agreement, Body, ENTRIES_BYTES_MAX, Kind};
 use crate::raft::requests::Lead;
 use raft::{GetEntriesContext, Storage};
-use std::sync::Arc;
 
 /// What only an observer has.
 #[derive(Default)]
@@ -56,7 +55,7 @@ impl Core {
         let (base, state) = ((machine.index, machine.term), HardState { term, vote: 0, commit: machine.index });
         let stored = Stored { replica: self.replica, start: self.start, machine, base, state, entries: Vec::new() };
         let guard = self.guard.as_ref().map(|_| Guard::default());
-        let mut observer = Self::unstarted(stored, Arc::default(), self.ticks, self.dice, guard);
+        let mut observer = Self::unstarted(stored, self.ticks, self.dice, guard);
         observer.observer = Some(Observer::default());
         observer.node.raft.become_follower(term, self.leader().filter(|id| *id != self.replica).map_or(0, |id| id.0));
         (observer.proposals, observer.reads) = (std::mem::take(&mut self.proposals), std::mem::take(&mut self.reads));

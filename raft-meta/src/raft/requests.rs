@@ -1,6 +1,5 @@
 //! Requests that wait: proposals until their entry is applied here, reads until the view is new enough. Time is counted in ticks.
 
-use crate::raft::entry::Origin;
 use std::collections::BTreeMap;
 
 /// The caller's name for a request; comes back with the answer.
@@ -26,10 +25,9 @@ pub(crate) struct Proposals {
 }
 
 impl Proposals {
-    pub(crate) fn add(&mut self, ticket: Ticket, envelope: Vec<u8>, ticks: u32) -> u64 {
+    pub(crate) fn add(&mut self, ticket: Ticket, envelope: Vec<u8>, ticks: u32) {
         self.last += 1;
         self.waiting.insert(self.last, Proposal { ticket, envelope, sent: None, ticks_left: ticks });
-        self.last
     }
 
     /// The entry with this sequence was applied: its ticket, if somebody still waits. Everything older gets a new number.
@@ -53,18 +51,13 @@ impl Proposals {
 
     /// Tickets of those whose time is up.
     pub(crate) fn tick(&mut self) -> Vec<Ticket> {
-        let mut late = Vec::new();
-        self.waiting.retain(|_, proposal| {
+        for proposal in self.waiting.values_mut() {
             proposal.ticks_left = proposal.ticks_left.saturating_sub(1);
             if let Some((_, ago)) = &mut proposal.sent {
                 *ago = ago.saturating_add(1);
             }
-            if proposal.ticks_left == 0 {
-                late.push(proposal.ticket);
-            }
-            proposal.ticks_left > 0
-        });
-        late
+        }
+        self.waiting.extract_if(.., |_, it| it.ticks_left == 0).map(|(_, proposal)| proposal.ticket).collect()
     }
 
     /// Everybody waiting, who is told that nobody knows.
@@ -128,9 +121,7 @@ impl Reads {
 
     /// Questions sent to somebody who does not lead any more are asked again.
     pub(crate) fn ask_again(&mut self, older_than: u32) {
-        let again: Vec<u64> =
-            self.asked.iter().filter(|(_, asked)| asked.ago >= older_than).map(|(&question, _)| question).collect();
-        for asked in again.iter().filter_map(|question| self.asked.remove(question)) {
+        for (_, asked) in self.asked.extract_if(.., |_, asked| asked.ago >= older_than) {
             self.waiting.extend(asked.waiters);
         }
     }
@@ -139,13 +130,8 @@ impl Reads {
     pub(crate) fn tick(&mut self) -> Vec<Ticket> {
         let mut late = Vec::new();
         let mut count = |waiters: &mut Vec<Waiter>| {
-            waiters.retain_mut(|waiter| {
-                waiter.ticks_left = waiter.ticks_left.saturating_sub(1);
-                if waiter.ticks_left == 0 {
-                    late.push(waiter.ticket);
-                }
-                waiter.ticks_left > 0
-            });
+            waiters.iter_mut().for_each(|waiter| waiter.ticks_left = waiter.ticks_left.saturating_sub(1));
+            late.extend(waiters.extract_if(.., |waiter| waiter.ticks_left == 0).map(|waiter| waiter.ticket));
         };
         count(&mut self.waiting);
         for asked in self.asked.values_mut() {
@@ -163,9 +149,4 @@ impl Reads {
         let waiting = std::mem::take(&mut self.waiting);
         waiting.into_iter().chain(asked).chain(confirmed).map(|waiter| waiter.ticket).collect()
     }
-}
-
-/// The context of a read question: nobody else ever uses the same one, in no life.
-pub(crate) fn question(origin: Origin) -> Vec<u8> {
-    origin.encode()
 }

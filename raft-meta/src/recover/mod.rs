@@ -8,9 +8,10 @@ mod plan;
 mod survey;
 mod verdict;
 
+pub use crate::raft::files::new_replica_files;
 pub use histories::History;
-pub use plan::{Plan, Refusal, Summary, VolumeSummary, plan, plan_keeping};
-pub use survey::{DiskSurvey, Metadata, SegmentTrace, Survey, Traces, new_replica_files};
+pub use plan::{Plan, Refusal, Summary, VolumeSummary, plan_keeping};
+pub use survey::{DiskSurvey, Metadata, SegmentTrace, Survey, Traces};
 pub use verdict::Verdict;
 
 use crate::format::GIVE_UP_SINCE;

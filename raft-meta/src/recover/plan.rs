@@ -123,14 +123,7 @@ impl Plan {
 }
 
 /// Plans a recovery. The first survey is the coordinator's, and no node has two. `without` names the nodes that will not report.
-///
-/// # Errors
-/// [`Refusal`].
-pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<Plan, Refusal> {
-    plan_keeping(surveys, without, None, now_millis)
-}
-
-/// As [`plan`]. If the metadata has diverged, it continues the history of the node `keep`.
+/// If the metadata has diverged, it continues the history of the node `keep`.
 ///
 /// # Errors
 /// [`Refusal`].

@@ -3,10 +3,7 @@
 use crate::copy::Position;
 use crate::error::FormatError;
 use crate::lineage::Lineage;
-use crate::raft::format::{
-    HardState, LogHeader, RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE, RaftLog, decode_raft_log, decode_raft_snapshot,
-    encode_log, encode_raft_snapshot,
-};
+use crate::raft::format::{HardState, RaftLog, decode_raft_log, decode_raft_snapshot};
 use crate::raft::{Core, GroupOptions, LogEntry, Machine, ReplicaId, Statement, Stored};
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
@@ -201,14 +198,6 @@ fn entries_after(machine: &Machine, log: RaftLog) -> Option<(ReplicaId, Vec<LogE
         || entries.iter().any(|entry| (entry.index, entry.term) == position);
     entries.retain(|entry| entry.index > machine.index);
     (continues && header.cluster == machine.state.cluster).then_some((header.replica, entries))
-}
-
-/// Names and contents of the files of a replica that starts from `machine`, in the order in which they must be written.
-pub fn new_replica_files(machine: &Machine, replica: ReplicaId) -> [(&'static str, Vec<u8>); 2] {
-    let (cluster, index, term) = (machine.state.cluster, machine.index, machine.term);
-    let header = LogHeader { cluster, replica, start: 0, base_index: index, base_term: term };
-    let log = encode_log(&header, &HardState { term, vote: 0, commit: index }, &[]);
-    [(RAFT_LOG_FILE, log), (RAFT_SNAPSHOT_FILE, encode_raft_snapshot(machine))]
 }
 
 /// A state travels as a snapshot: that carries its version, and is checked when it is read.

@@ -4,7 +4,9 @@ use crate::support::*;
 use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::raft::format::{HardState, LogHeader, encode_log};
 use raft_meta::raft::{Configuration, LogEntry, Machine, Member, Origin, Payload};
-use raft_meta::recover::{Metadata, Plan, Refusal, SegmentTrace, Survey, Traces, Verdict, new_replica_files, plan};
+use raft_meta::recover::{
+    Metadata, Plan, Refusal, SegmentTrace, Survey, Traces, Verdict, new_replica_files, plan_keeping,
+};
 use raft_meta::{Attachment, AttachmentChange, ClientId, Record, Table, Transaction};
 use raft_meta::{Authority, Command, HostRecord, MetaState, NodeState, Outcome, ReplicaId, SafeguardCommand};
 use serde::{Deserialize, Serialize};
@@ -88,7 +90,7 @@ fn machine(plan: &Plan) -> Machine {
 
 fn recover(surveys: &[Survey], without: &[&str]) -> (Verdict, MetaState) {
     let without: Vec<String> = without.iter().map(ToString::to_string).collect();
-    let plan = plan(surveys, &without, 0).unwrap();
+    let plan = plan_keeping(surveys, &without, None, 0).unwrap();
     (plan.summary.volumes[0].state, MetaState::clone(&machine(&plan).state))
 }
 
@@ -255,7 +257,7 @@ fn an_older_copy_of_a_disk_counts_as_missing() {
     let mut state = cluster("replica(3)");
     let witness = raft_meta::DiskCommand::Witness { node: NodeId(2), stamps: [(device(2), 2)].into() };
     state.apply(&Command::Safeguard(SafeguardCommand::Disk(witness))).unwrap();
-    let summary = plan(&surveys(&state), &[], 0).unwrap().summary;
+    let summary = plan_keeping(&surveys(&state), &[], None, 0).unwrap().summary;
     assert_eq!(summary.missing_devices, [(device(2), "n2".to_owned())].into());
     assert_eq!(summary.volumes[0].state, Verdict::Suspect);
 }
@@ -265,7 +267,7 @@ fn the_id_of_a_volume_that_only_the_disks_know_is_not_reused() {
     let mut surveys = surveys(&cluster("2+1"));
     let unknown = VolumeId(1 << 40);
     surveys[2].disks.values_mut().next().unwrap().insert(unknown, Traces::default());
-    assert_eq!(plan(&surveys, &[], 0).unwrap().summary.unknown_volumes, [unknown].into());
+    assert_eq!(plan_keeping(&surveys, &[], None, 0).unwrap().summary.unknown_volumes, [unknown].into());
     let (verdict, mut state) = recover(&surveys, &[]);
     assert_eq!(verdict, Verdict::Suspect);
     assert!(matches!(ask(&mut state, create_volume("new")), Ok(Outcome::Volume(id)) if id > unknown));
@@ -275,7 +277,8 @@ fn the_id_of_a_volume_that_only_the_disks_know_is_not_reused() {
 fn recovery_is_refused_with_quorum_or_with_hosts_unaccounted_for() {
     let state = cluster("2+1");
     let mut surveys = surveys(&state);
-    let refusal = |surveys: &[Survey], without: &str| plan(surveys, &[without.to_owned()], 0).unwrap_err();
+    let refusal =
+        |surveys: &[Survey], without: &str| plan_keeping(surveys, &[without.to_owned()], None, 0).unwrap_err();
     assert_eq!(refusal(&surveys[..1], "n3"), Refusal::Waiting(vec!["n2".into()]));
     assert_eq!(refusal(&surveys, "n3"), Refusal::TakesPart("n3".into()));
     assert_eq!(refusal(&surveys, "n4"), Refusal::UnknownNode("n4".into()));
@@ -286,7 +289,7 @@ fn recovery_is_refused_with_quorum_or_with_hosts_unaccounted_for() {
 #[test]
 fn a_recovery_that_reached_only_the_coordinator_can_be_repeated() {
     let mut surveys = surveys(&cluster("2+1"));
-    let first = machine(&plan(&surveys, &[], 0).unwrap());
+    let first = machine(&plan_keeping(&surveys, &[], None, 0).unwrap());
     let [(_, log), (_, snapshot)] = new_replica_files(&first, ReplicaId(surveys[0].replica));
     surveys[0].metadata = Metadata::of_replica(&snapshot, Some(&log)).unwrap();
     surveys.iter_mut().for_each(|survey| survey.replica += 100);
@@ -300,7 +303,7 @@ fn intact_voters_are_recovered_if_a_disk_has_entries_that_all_of_them_lack() {
     let state = cluster("2+1");
     let mut surveys = surveys(&state);
     surveys[..2].iter_mut().for_each(|survey| survey.metadata = replica(&state, survey.node.0.into(), &[]));
-    assert!(matches!(plan(&surveys, &[], 0), Err(Refusal::HasQuorum(_))));
+    assert!(matches!(plan_keeping(&surveys, &[], None, 0), Err(Refusal::HasQuorum(_))));
     // They have heard of entry 11 of term 2.
     let statement = [0, 0, 0, 0, 1, 2, 11, 0];
     let file = [&b"XSANHIST\x01\0"[..], &xsan_types::crc32c(&statement).0.to_le_bytes(), &statement].concat();
@@ -318,9 +321,9 @@ fn a_disk_that_conflicts_with_its_host_is_a_history_that_the_operator_keeps_or_d
     ask(&mut other, change(1, 2, 3, RegisterChange::Checkpoint(checkpoint(1, 9, 9)))).unwrap();
     let copies = [(device(1), Metadata::of_copy(other, 7, 10))].into();
     surveys[0].metadata = Metadata::of_host(replica(&state, 1, &[]), copies, None);
-    assert!(matches!(plan(&surveys, &[], 0), Err(Refusal::Diverged(histories)) if histories.len() == 2));
+    assert!(matches!(plan_keeping(&surveys, &[], None, 0), Err(Refusal::Diverged(histories)) if histories.len() == 2));
     for (keep, older) in [("n1".to_owned(), [true, false, false]), (device(1).to_string(), [false, true, true])] {
-        let plan = raft_meta::recover::plan_keeping(&surveys, &[], Some(&keep), 0).unwrap();
+        let plan = plan_keeping(&surveys, &[], Some(&keep), 0).unwrap();
         assert_eq!([1, 2, 3].map(|number| machine(&plan).state.witnessed_stamp(device(number)) > 1), older);
         assert_eq!(plan.summary.volumes_at_risk.is_empty(), keep == "n1", "one disk has too few shards");
         assert_eq!(plan.summary.volumes[0].state, Verdict::Suspect);
@@ -359,9 +362,9 @@ fn an_older_replica_supplies_the_secrets_that_the_newest_copy_lacks() {
     let copy = raft_meta::copy::decode(&raft_meta::copy::encode_base(&state, Default::default()), &[]).unwrap();
     let mut all = surveys(&copy);
     all[0].metadata = Some(Metadata::of_copy(copy, 2, 11));
-    assert_eq!(plan(&all, &[], 0).unwrap().summary.lost_targets, ["ops"]);
+    assert_eq!(plan_keeping(&all, &[], None, 0).unwrap().summary.lost_targets, ["ops"]);
     all[1].metadata = replica(&state, 2, &[]);
-    let plan = plan(&all, &[], 0).unwrap();
+    let plan = plan_keeping(&all, &[], None, 0).unwrap();
     assert!(!plan.summary.source_is_replica && plan.summary.lost_targets.is_empty());
     assert_eq!(machine(&plan).state.record(None, "target/ops"), Ok(Some(Target(7))));
 }

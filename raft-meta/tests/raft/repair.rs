@@ -12,7 +12,14 @@ use xsan_env::{Directory, Env};
 const LEADER: ReplicaId = ReplicaId(77);
 
 async fn open(env: &Env, disk: &MemoryDirectory) -> Result<RaftGroup, FormatError> {
-    RaftGroup::open_or_replace(env, Arc::new(disk.clone()), Arc::new(Nowhere), GroupOptions::default(), CLUSTER).await
+    let group =
+        RaftGroup::open_guarded(env, Arc::new(disk.clone()), Arc::new(Nowhere), GroupOptions::default(), CLUSTER)
+            .await?;
+    group.allow_messages();
+    group.allow_elections();
+    // A sole voter applies its log once it may lead.
+    env.sleep(Duration::from_millis(50)).await;
+    Ok(group)
 }
 
 /// The directory of a stopped replica, and its id.

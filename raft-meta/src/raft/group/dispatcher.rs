@@ -5,7 +5,7 @@
 //! voter sets no timer, a larger one ticks as often as its heartbeat needs.
 
 use super::suspension::{ClockReading, is_routine};
-use super::{GroupOptions, IndexAnswer, Mode, ProposalAnswer, RaftTransport, Request, Shared};
+use super::{GroupOptions, IndexAnswer, ProposalAnswer, RaftTransport, Request, Shared};
 use crate::copy::Position;
 use crate::error::MetaError;
 use crate::raft::core::{Answer, Core, Fault, MembershipError};
@@ -73,7 +73,8 @@ pub(super) struct Dispatcher {
     transport: Arc<dyn RaftTransport>,
     pub shared: Arc<Shared>,
     pub options: GroupOptions,
-    pub mode: Mode,
+    /// See [`super::RaftGroup::open_guarded`]. Any other replica stops at a fault that Raft does not expect.
+    pub is_guarded: bool,
     requests: mpsc::Receiver<Request>,
     messages: mpsc::Receiver<Received>,
     /// Callers by ticket. Bounded by what the core takes.
@@ -98,18 +99,17 @@ impl Dispatcher {
         transport: Arc<dyn RaftTransport>,
         shared: &Arc<Shared>,
         options: GroupOptions,
-        mode: Mode,
         (requests, messages): (mpsc::Receiver<Request>, mpsc::Receiver<Received>),
     ) -> Self {
         Self {
             env: env.clone(),
+            is_guarded: core.guard.is_some(),
             core,
             parked: None,
             backlog: VecDeque::new(),
             transport,
             shared: Arc::clone(shared),
             options,
-            mode,
             requests,
             messages,
             waiting: BTreeMap::new(),
@@ -169,7 +169,7 @@ impl Dispatcher {
 
     fn may_lapse(&self) -> bool {
         let is_voter = self.core.machine().configuration.voters.contains(&self.core.replica);
-        self.mode == Mode::Guarded && is_voter && !self.core.is_alone() && self.takes_messages()
+        self.is_guarded && is_voter && !self.core.is_alone() && self.takes_messages()
     }
 
     /// A voter without a leader may miss entries. A process that was frozen lapses before it handles its first message.
@@ -178,7 +178,7 @@ impl Dispatcher {
         if self.may_lapse() && now.since(self.led_at) >= LAPSES_AFTER {
             self.lapse("the metadata has had no leader for a long time");
         }
-        if !self.may_lapse() || self.core.glance().1.is_some() {
+        if !self.may_lapse() || self.core.leader().is_some() {
             self.led_at = now;
         }
     }
@@ -186,7 +186,7 @@ impl Dispatcher {
     /// A leader that waits for its disk without an observer handles no events, but has not been frozen.
     fn note_running(&mut self) {
         let now = self.env.now();
-        if self.core.glance().1.is_some() && now.since(self.led_at) < LAPSES_AFTER {
+        if self.core.leader().is_some() && now.since(self.led_at) < LAPSES_AFTER {
             self.led_at = now;
         }
     }
@@ -199,7 +199,7 @@ impl Dispatcher {
         let (reading, now) = (ClockReading::take(&self.env), self.env.now());
         let has_stepped = reading.has_stepped_since(self.shared.clocks.borrow().most_millis);
         // A quorum that has gone back has named its unmet hosts before it elects a leader.
-        let has_led = |since: &mut Moment| self.core.glance().1.is_some() && now.since(*since) >= LAPSES_AFTER;
+        let has_led = |since: &mut Moment| self.core.leader().is_some() && now.since(*since) >= LAPSES_AFTER;
         match &mut self.shared.continuity.lock().doubted_at {
             doubted_at if has_stepped => *doubted_at = Some(now),
             doubted_at => drop(doubted_at.take_if(has_led)),
@@ -325,7 +325,8 @@ impl Dispatcher {
 
     /// Whether a leader waits for its disk, and no other is known. A slow write must not restart the work of a leader.
     fn may_still_lead(&self) -> bool {
-        let is_unchallenged = |replica: &Core| replica.is_leader() && replica.glance().0 == self.core.glance().0;
+        let is_unchallenged =
+            |replica: &Core| replica.is_leader() && replica.node.raft.term == self.core.node.raft.term;
         self.core.fault().is_none() && self.parked.as_ref().is_some_and(is_unchallenged)
     }
 
@@ -376,7 +377,7 @@ impl Dispatcher {
     }
 
     pub fn repairable_fault(&self) -> Option<&Fault> {
-        let is_replaced = |_: &&Fault| self.mode != Mode::Plain && !self.shared.known.has_diverged();
+        let is_replaced = |_: &&Fault| self.is_guarded && !self.shared.known.has_diverged();
         self.core.fault().filter(|fault| matches!(fault, Fault::LogLost { .. })).filter(is_replaced)
     }
 
@@ -448,8 +449,8 @@ impl Dispatcher {
         // Who the members are changes with the index only.
         let changed = {
             let shown = self.shared.status.borrow();
-            let (term, leader, applied, faulty) = self.core.glance();
-            (shown.term, shown.leader, shown.faulty) != (term, leader, faulty) || shown.applied < applied
+            let current = (self.core.node.raft.term, self.core.leader(), self.core.fault.is_some());
+            (shown.term, shown.leader, shown.faulty) != current || shown.applied < self.core.machine.index
         };
         // A fault that will be repaired is not published: the daemon would exit.
         if changed && self.repairable_fault().is_none() && !self.may_still_lead() {

@@ -2,7 +2,7 @@
 
 use super::dispatcher::{Dispatcher, QUEUE_MESSAGES_MAX, Stored};
 use super::suspension::ClockReading;
-use super::{Condition, GroupOptions, Mode, RaftGroup, RaftTransport, Shared, View, draw_replica};
+use super::{Condition, GroupOptions, RaftGroup, RaftTransport, Shared, View, draw_replica};
 use crate::copy::Position;
 use crate::raft::core::{self, Core, Fault, Write};
 use crate::raft::elections::Guard;
@@ -21,23 +21,20 @@ const QUEUE_REQUESTS_MAX: usize = 256;
 /// The pause after a failed write.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-impl Mode {
-    fn core(self, env: &Env, stored: core::Stored, options: GroupOptions) -> Core {
-        let guard = (self == Self::Guarded).then(Guard::default);
-        Core::with_guard(stored, options.ticks, env.random(), options.automatic_voters, guard)
-    }
+fn new_core(env: &Env, stored: core::Stored, options: GroupOptions, is_guarded: bool) -> Core {
+    Core::unstarted(stored, options.ticks, env.random(), is_guarded.then(Guard::default)).started()
 }
 
 impl RaftGroup {
+    /// Only a guarded replica has a `known` history.
     pub(super) async fn start(
         env: &Env,
         (files, stored): (Files, core::Stored),
         transport: Arc<dyn RaftTransport>,
         options: GroupOptions,
-        mode: Mode,
-        known: Arc<KnownHistory>,
+        known: Option<Arc<KnownHistory>>,
     ) -> Self {
-        let core = mode.core(env, stored, options);
+        let core = new_core(env, stored, options, known.is_some());
         let (requests, request_queue) = mpsc::channel(QUEUE_REQUESTS_MAX);
         let (messages, message_queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
         let status = core.status();
@@ -47,16 +44,16 @@ impl RaftGroup {
             replica: AtomicU64::new(replica.0),
             view: Mutex::new(View::new(Position::of(core.machine()), Arc::clone(&core.machine().state))),
             condition: Mutex::default(),
-            known,
+            takes_messages: watch::Sender::new(known.is_none()),
+            known: known.unwrap_or_default(),
             has_asked: AtomicBool::new(false),
-            takes_messages: watch::Sender::new(mode != Mode::Guarded),
             clocks: watch::Sender::new(ClockReading::take(env)),
             continuity: Mutex::new(super::continuity::Continuity::of_start(env)),
             applied: watch::Sender::new(status.applied),
             status: watch::Sender::new(status),
         });
         let mut shell = Shell {
-            dispatcher: Dispatcher::new(env, core, transport, &shared, options, mode, (request_queue, message_queue)),
+            dispatcher: Dispatcher::new(env, core, transport, &shared, options, (request_queue, message_queue)),
             snapshot_at_bytes: files.bytes() + options.log_bytes_max,
             files,
             storing: None,
@@ -107,7 +104,7 @@ impl Shell {
         let is_needed = evidence.0 || (self.dispatcher.core.leader().is_none() && known.is_ahead_of_replica());
         // After an error, the next tick tries again.
         if is_needed && evidence != self.stored_evidence && !self.has_given_up {
-            let store = self.files.directory().replace_atomic(HISTORY_FILE, known.file());
+            let store = self.files.directory.replace_atomic(HISTORY_FILE, known.file());
             if self.dispatcher.wait_for(store).await.is_ok() {
                 self.stored_evidence = evidence;
             }
@@ -122,18 +119,18 @@ impl Shell {
             storing.await.ok();
         }
         self.dispatcher.refuse_snapshots();
-        let directory = Arc::clone(self.files.directory());
+        let directory = Arc::clone(&self.files.directory);
         let (mut files, stored) =
             files::replacement(directory, draw_replica(&self.dispatcher.env), self.dispatcher.core.cluster);
         // The old files can still be opened. They must be gone before the group learns the new id and removes the old one.
         while let Err(error) = files.create().await {
             tracing::error!(%error, "cannot replace the damaged metadata replica");
             if !self.survive(error).await {
-                self.dispatcher.mode = Mode::Plain;
+                self.dispatcher.is_guarded = false;
                 return self.dispatcher.give_out();
             }
         }
-        self.dispatcher.core = self.dispatcher.mode.core(&self.dispatcher.env, stored, self.dispatcher.options);
+        self.dispatcher.core = new_core(&self.dispatcher.env, stored, self.dispatcher.options, true);
         self.snapshot_at_bytes = files.bytes() + self.dispatcher.options.log_bytes_max;
         self.files = files;
         tracing::warn!(replica = %self.dispatcher.core.replica, damage, "replaced the damaged metadata replica with an empty one");
@@ -166,7 +163,7 @@ impl Shell {
             self.dispatcher.refuse_snapshots();
         }
         // The header must get a start count that the core has raised.
-        let mut may_append = self.files.start() == self.dispatcher.replica().start;
+        let mut may_append = self.files.header.start == self.dispatcher.replica().start;
         loop {
             let Self { dispatcher, files, .. } = self;
             let result = match write {
@@ -208,7 +205,7 @@ impl Shell {
     /// any other error.
     async fn survive(&mut self, error: io::Error) -> bool {
         self.note_write(Some(&error));
-        if !is_out_of_space(&error) && self.dispatcher.mode != Mode::Guarded {
+        if !is_out_of_space(&error) && !self.dispatcher.is_guarded {
             self.dispatcher.core.fail(Fault::Log(error));
             self.dispatcher.give_out();
             return false;
@@ -240,7 +237,7 @@ impl Shell {
         let machine = self.dispatcher.core.machine().clone();
         let (done, storing) = oneshot::channel();
         self.storing = Some(storing);
-        let (env, directory) = (self.dispatcher.env.clone(), Arc::clone(self.files.directory()));
+        let (env, directory) = (self.dispatcher.env.clone(), Arc::clone(&self.files.directory));
         self.dispatcher.env.spawn("meta snapshot", async move {
             let (machine, bytes) = env
                 .blocking(move || {
