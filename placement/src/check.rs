@@ -1,47 +1,10 @@
-//! Whether a table keeps its promises.
+//! Whether a table keeps its promises; the oracle of the tests and the simulator.
 
 use crate::table::PgTable;
 use crate::targets::Layout;
 use crate::topology::{Topology, domain_of};
 use std::collections::BTreeMap;
-use xsan_types::{DeviceId, PgId, ShardIndex};
-
-/// A broken promise of a table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Violation {
-    /// Two positions of a group stand in one failure domain.
-    SharedDomain {
-        /// The group.
-        pg: PgId,
-        /// The first position.
-        first: ShardIndex,
-        /// The second position.
-        second: ShardIndex,
-    },
-    /// A position is held by a device that the topology does not know.
-    UnknownDevice {
-        /// The group.
-        pg: PgId,
-        /// The position.
-        position: ShardIndex,
-        /// The device.
-        device: DeviceId,
-    },
-    /// A position is held by a device that is out or has no capacity.
-    OutDevice {
-        /// The group.
-        pg: PgId,
-        /// The position.
-        position: ShardIndex,
-        /// The device.
-        device: DeviceId,
-    },
-    /// A group has more or fewer positions than the table's width.
-    Width {
-        /// The group.
-        pg: PgId,
-    },
-}
+use xsan_types::DeviceId;
 
 /// How much a device holds.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -54,61 +17,43 @@ pub struct DeviceLoad {
     pub fair: f64,
 }
 
-impl DeviceLoad {
-    /// Load over fair share: 1 is fair. A device whose share is 0 and that holds nothing is fair.
-    pub fn ratio(&self) -> f64 {
-        if self.positions == 0 && self.fair == 0.0 { 1.0 } else { f64::from(self.positions) / self.fair }
-    }
-}
-
 /// What [`check`] found.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Report {
     /// Broken promises, by group and position.
-    pub violations: Vec<Violation>,
+    pub violations: Vec<String>,
     /// Positions that nobody holds.
     pub holes: u64,
     /// Every device that takes data.
     pub loads: Vec<DeviceLoad>,
 }
 
-impl Report {
-    /// The largest load over fair share; 0 without devices.
-    pub fn ratio_max(&self) -> f64 {
-        self.loads.iter().map(DeviceLoad::ratio).fold(0.0, f64::max)
-    }
-
-    /// The smallest load over fair share; infinite without devices.
-    pub fn ratio_min(&self) -> f64 {
-        self.loads.iter().map(DeviceLoad::ratio).fold(f64::INFINITY, f64::min)
-    }
-}
-
 /// Checks `table` against `topology`.
 pub fn check(topology: &Topology, table: &PgTable) -> Report {
     let mut report = Report::default();
     let mut counts: BTreeMap<DeviceId, u32> = BTreeMap::new();
-    for (index, group) in (0..).zip(&table.positions) {
-        let pg = PgId { pool: table.pool, index };
+    for (pg, group) in table.positions.iter().enumerate() {
         if group.len() != table.width {
-            report.violations.push(Violation::Width { pg });
+            report.violations.push(format!("group {pg} has {} positions", group.len()));
         }
         let mut domains = BTreeMap::new();
-        for (position, device) in (0..).map(ShardIndex).zip(group) {
+        for (position, device) in group.iter().enumerate() {
             let Some(device) = *device else {
                 report.holes += 1;
                 continue;
             };
             *counts.entry(device).or_default() += 1;
             let Some(known) = topology.device(device) else {
-                report.violations.push(Violation::UnknownDevice { pg, position, device });
+                report.violations.push(format!("position {position} of group {pg} is on an unknown device"));
                 continue;
             };
             if !known.takes_data() {
-                report.violations.push(Violation::OutDevice { pg, position, device });
+                report.violations.push(format!("position {position} of group {pg} is on a device that is out"));
             }
             if let Some(first) = domains.insert(domain_of(known, table.failure_domain), position) {
-                report.violations.push(Violation::SharedDomain { pg, first, second: position });
+                report
+                    .violations
+                    .push(format!("positions {first} and {position} of group {pg} share a failure domain"));
             }
         }
     }
@@ -154,19 +99,17 @@ mod tests {
             positions: vec![vec![at(1), at(3)], vec![at(1), at(2)], vec![at(4), at(9)], vec![None]],
         };
         let report = check(&topology, &table);
-        let pg = |index| PgId { pool: PoolId(1), index };
         assert_eq!(
             report.violations,
             [
-                Violation::SharedDomain { pg: pg(1), first: ShardIndex(0), second: ShardIndex(1) },
-                Violation::OutDevice { pg: pg(2), position: ShardIndex(0), device: DeviceId(4) },
-                Violation::UnknownDevice { pg: pg(2), position: ShardIndex(1), device: DeviceId(9) },
-                Violation::Width { pg: pg(3) },
+                "positions 0 and 1 of group 1 share a failure domain",
+                "position 0 of group 2 is on a device that is out",
+                "position 1 of group 2 is on an unknown device",
+                "group 3 has 1 positions",
             ]
         );
         assert_eq!(report.holes, 1);
         let loads: Vec<_> = report.loads.iter().map(|load| (load.device.0, load.positions, load.fair)).collect();
         assert_eq!(loads, [(1, 2, 2.0), (2, 1, 2.0), (3, 1, 4.0)]);
-        assert_eq!((report.ratio_min(), report.ratio_max()), (0.25, 1.0));
     }
 }

@@ -20,23 +20,11 @@ use xsan_types::{DeviceId, PgId};
 ///
 /// Only a spare device replaces a full target: one that is `available`, and that the pool does not use yet or did not use when the move began.
 /// The position never returns to a target that it has left, except to its origin, so it cannot oscillate.
+/// The pool had `first_groups` groups before it was split (docs/design/placement.md#placement-groups).
 ///
 /// # Errors
 /// A pool at rest does not fit on the devices that accept data.
 pub fn plan(
-    holders: &Holders<'_>,
-    returned: &FormerPositions,
-    full: &BTreeSet<DeviceId>,
-    available: &BTreeSet<DeviceId>,
-) -> Result<PgTable, PlacementError> {
-    plan_split(holders, holders.targets.shape().pg_count, returned, full, available)
-}
-
-/// As [`plan`], for a pool that had `first_groups` groups before it was split (docs/design/placement.md#placement-groups).
-///
-/// # Errors
-/// As [`plan`].
-pub fn plan_split(
     holders: &Holders<'_>,
     first_groups: u32,
     returned: &FormerPositions,

@@ -1,6 +1,7 @@
 //! The devices of a cluster and what fails together: device < node < host < rack < zone.
 
 use crate::error::PlacementError;
+use serde::de::value::{Error, StrDeserializer};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,18 +24,9 @@ pub enum FailureDomain {
     Zone,
 }
 
-/// All levels, smallest first.
-const LEVELS: [(FailureDomain, &str); 5] = [
-    (FailureDomain::Device, "device"),
-    (FailureDomain::Node, "node"),
-    (FailureDomain::Host, "host"),
-    (FailureDomain::Rack, "rack"),
-    (FailureDomain::Zone, "zone"),
-];
-
 impl fmt::Display for FailureDomain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(LEVELS.iter().find(|(level, _)| level == self).map_or("", |(_, name)| name))
+        self.serialize(f)
     }
 }
 
@@ -47,7 +39,7 @@ impl FromStr for FailureDomain {
     type Err = ParseDomainError;
 
     fn from_str(text: &str) -> Result<Self, ParseDomainError> {
-        LEVELS.iter().find(|(_, name)| *name == text).map(|(level, _)| *level).ok_or(ParseDomainError)
+        Self::deserialize(StrDeserializer::<Error>::new(text)).map_err(|_| ParseDomainError)
     }
 }
 
@@ -217,9 +209,8 @@ mod tests {
 
     #[test]
     fn levels_are_read_as_they_are_printed() {
-        for (level, name) in LEVELS {
-            assert_eq!(level.to_string(), name);
-            assert_eq!(name.parse(), Ok(level));
+        for name in ["device", "node", "host", "rack", "zone"] {
+            assert_eq!(name.parse::<FailureDomain>().unwrap().to_string(), name);
         }
         assert_eq!("disk".parse::<FailureDomain>(), Err(ParseDomainError));
         assert!(FailureDomain::Device < FailureDomain::Node && FailureDomain::Rack < FailureDomain::Zone);

@@ -5,7 +5,6 @@
 use crate::assign::assign_with_returns;
 use crate::error::PlacementError;
 use crate::holders::Holders;
-use crate::plan::plan_split;
 use crate::table::{FormerPositions, PgTable, Position, Shape};
 use crate::topology::Topology;
 use std::collections::BTreeSet;
@@ -93,7 +92,7 @@ pub(crate) fn plan(
         let targets = &part.table(holders.targets);
         let earlier: Vec<PgTable> = holders.earlier.iter().map(|table| part.table(table)).collect();
         let own = Holders { topology: &part.topology, targets, earlier: &Vec::from_iter(&earlier), ..*holders };
-        let planned = plan_split(&own, first_groups, &part.former(returned), full, available);
+        let planned = crate::plan(&own, first_groups, &part.former(returned), full, available);
         let planned = planned.map_err(|error| part.blame(error))?;
         for at in planned.all_positions() {
             // A disk that was moved to this zone may hold other columns, so the rule is checked for the entire group.

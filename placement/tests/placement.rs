@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_placement::{
     Device, DeviceState, FailureDomain, FormerPositions, PgTable, PlacementError, Position, Shape, Topology, assign,
-    assign_with_holes, assign_with_returns, check, diff, divert, redirect, turn_back,
+    assign_with_holes, assign_with_returns, check, divert, redirect, turn_back,
 };
 use xsan_types::{DeviceId, NodeId, PoolId};
 
@@ -40,6 +40,16 @@ fn loads(table: &PgTable) -> BTreeMap<DeviceId, usize> {
         *loads.entry(*device).or_default() += 1;
     }
     loads
+}
+
+/// The positions that change their device, each with the old and the new one.
+fn moves(old: &PgTable, new: &PgTable) -> Vec<(Position, Option<DeviceId>, Option<DeviceId>)> {
+    old.all_positions().map(|at| (at, old.get(at), new.get(at))).filter(|(_, from, to)| from != to).collect()
+}
+
+/// Whether the load of every device, divided by its fair share, is in this range.
+fn is_fair(report: &xsan_placement::Report, ratios: std::ops::Range<f64>) -> bool {
+    report.loads.iter().all(|load| ratios.contains(&(f64::from(load.positions) / load.fair)))
 }
 
 /// The devices of all other hosts, and the positions that those of this one have.
@@ -78,7 +88,7 @@ proptest! {
         let topology = topology(&devices);
         let table = assign(&topology, shape(width, level), None).unwrap();
         let report = check(&topology, &table);
-        prop_assert_eq!(&report.violations, &[]);
+        prop_assert_eq!(&report.violations, &[""; 0]);
         prop_assert_eq!(report.holes, 0);
         // With hardly more domains than positions, hashing has few choices and evening out needs chains of swaps.
         let tolerated = if topology.domain_count(level) >= width * 3 / 2 { 0.03 } else { 0.10 };
@@ -109,9 +119,9 @@ proptest! {
         let (left, former) = without_host(&devices, &before, who.get(&devices).node);
         let Ok(rebuilt) = assign(&topology(&left), shape, Some(&before)) else { return Ok(()) };
         let after = assign_with_returns(&all, shape, width, Some(&rebuilt), &former).unwrap();
-        prop_assert_eq!(&check(&all, &after).violations, &[]);
-        let moves = diff(&rebuilt, &after, |_| 1).unwrap().moves;
-        let copied = moves.iter().filter(|step| before.group(step.pg).unwrap()[usize::from(step.position.0)] != step.to);
+        prop_assert_eq!(&check(&all, &after).violations, &[""; 0]);
+        let moves = moves(&rebuilt, &after);
+        let copied = moves.iter().filter(|(at, _, to)| before.get(*at) != *to);
         prop_assert!(copied.clone().count() <= moves.len() / 10 + 2, "{} of {}", copied.count(), moves.len());
     }
 
@@ -130,14 +140,14 @@ proptest! {
         former.values_mut().for_each(|positions| positions.extend(beyond));
         let after = assign_with_returns(&all, shape, width, Some(&grown), &former).unwrap();
         let report = check(&all, &after);
-        prop_assert_eq!((&report.violations[..], report.holes), (&[][..], 0));
+        prop_assert_eq!((&report.violations[..], report.holes), (&[] as &[String], 0));
         let as_new = loads(&assign(&all, shape, Some(&grown)).unwrap());
         for load in report.loads.iter().filter(|load| former.contains_key(&load.device)) {
             let least = 0.85 * as_new.get(&load.device).copied().unwrap_or(0) as f64 - 3.0;
             prop_assert!((least..=load.fair.ceil()).contains(&f64::from(load.positions)), "{load:?}, {least}");
         }
-        let moves = diff(&grown, &after, |_| 1).unwrap().moves;
-        prop_assert!(moves.iter().all(|step| step.to.is_some_and(|to| former.contains_key(&to) || !grown.holds(to))));
+        let moves = moves(&grown, &after);
+        prop_assert!(moves.iter().all(|(.., to)| to.is_some_and(|to| former.contains_key(&to) || !grown.holds(to))));
     }
 
     #[test]
@@ -157,11 +167,11 @@ proptest! {
             return Ok(());
         }
         let after = assign(&after_topology, shape, Some(&before)).unwrap();
-        let moves = diff(&before, &after, |_| 1).unwrap();
-        prop_assert!(moves.moves.iter().all(|step| step.from == Some(gone)));
-        prop_assert_eq!(moves.moves.len(), loads(&before).get(&gone).copied().unwrap_or(0));
+        let moves = moves(&before, &after);
+        prop_assert!(moves.iter().all(|(_, from, _)| *from == Some(gone)));
+        prop_assert_eq!(moves.len(), loads(&before).get(&gone).copied().unwrap_or(0));
         let report = check(&after_topology, &after);
-        prop_assert_eq!(&report.violations, &[]);
+        prop_assert_eq!(&report.violations, &[""; 0]);
         prop_assert_eq!(report.holes, 0);
     }
 
@@ -182,10 +192,10 @@ proptest! {
         }
         let (joined_id, more_topology) = (joined.id, { more.push(joined); topology(&more) });
         let after = assign(&more_topology, shape, Some(&before)).unwrap();
-        let moves = diff(&before, &after, |_| 1).unwrap();
-        prop_assert!(moves.moves.iter().all(|step| step.to == Some(joined_id) && step.from.is_some()));
+        let moves = moves(&before, &after);
+        prop_assert!(moves.iter().all(|(_, from, to)| *to == Some(joined_id) && from.is_some()));
         let report = check(&more_topology, &after);
-        prop_assert_eq!(&report.violations, &[]);
+        prop_assert_eq!(&report.violations, &[""; 0]);
         let load = report.loads.iter().find(|load| load.device == joined_id).unwrap();
         prop_assert!(f64::from(load.positions) <= load.fair + 1.0, "{load:?}");
         prop_assert!(f64::from(load.positions) >= 0.9 * load.fair - 2.0, "{load:?}");
@@ -202,15 +212,15 @@ proptest! {
         let own: BTreeSet<_> = devices.iter().filter(|device| device.node == node).map(|device| device.id).collect();
         let left: Vec<_> = devices.iter().filter(|device| device.node != node).cloned().collect();
         let without = assign(&topology(&left), shape, Some(&before)).unwrap();
-        let out = diff(&before, &without, |_| 1).unwrap();
-        prop_assert!(out.moves.iter().all(|step| own.contains(&step.from.unwrap())));
+        let out = moves(&before, &without);
+        prop_assert!(out.iter().all(|(_, from, _)| own.contains(&from.unwrap())));
         let again = assign(&topology(&devices), shape, Some(&without)).unwrap();
-        let back = diff(&without, &again, |_| 1).unwrap();
-        prop_assert!(back.moves.iter().all(|step| own.contains(&step.to.unwrap())));
+        let back = moves(&without, &again);
+        prop_assert!(back.iter().all(|(.., to)| own.contains(&to.unwrap())));
         let share = f64::from(PG_COUNT) * 4.0 / f64::from(nodes);
-        prop_assert!((back.moves.len() as f64) <= share + f64::from(disks), "{} of {share}", back.moves.len());
-        prop_assert!((back.moves.len() as f64) >= 0.95 * share - f64::from(disks), "{} of {share}", back.moves.len());
-        prop_assert_eq!(check(&topology(&devices), &again).violations, []);
+        prop_assert!((back.len() as f64) <= share + f64::from(disks), "{} of {share}", back.len());
+        prop_assert!((back.len() as f64) >= 0.95 * share - f64::from(disks), "{} of {share}", back.len());
+        prop_assert_eq!(check(&topology(&devices), &again).violations, [""; 0]);
     }
 }
 
@@ -239,9 +249,9 @@ fn a_long_life_keeps_shares_fair_and_moves_little() {
         let now = topology(&devices);
         let next = assign(&now, shape, Some(&table)).unwrap();
         let report = check(&now, &next);
-        assert_eq!(report.violations, []);
+        assert_eq!(report.violations, [""; 0]);
         assert_eq!(report.holes, 0);
-        assert!(report.ratio_max() < 1.15 && report.ratio_min() > 0.85, "round {round}: {report:?}");
+        assert!(is_fair(&report, 0.85..1.15), "round {round}: {report:?}");
         if round % 2 == 0 {
             due += report
                 .loads
@@ -250,7 +260,7 @@ fn a_long_life_keeps_shares_fair_and_moves_little() {
                 .map(|load| load.fair)
                 .sum::<f64>();
         }
-        moved += diff(&table, &next, |_| 1).unwrap().moves.len() as f64;
+        moved += moves(&table, &next).len() as f64;
         table = next;
     }
     assert!(moved <= due * 1.05, "{moved} positions moved, {due} had to");
@@ -373,7 +383,7 @@ fn a_growing_pool_keeps_its_groups_and_a_wrong_previous_table_is_refused() {
     let after = assign(&now, Shape { pg_count: 128, ..small }, Some(&before)).unwrap();
     assert_eq!(after.positions[..64], before.positions[..]);
     let report = check(&now, &after);
-    assert!(report.violations.is_empty() && report.ratio_max() < 1.06, "{report:?}");
+    assert!(report.violations.is_empty() && is_fair(&report, 0.0..1.06), "{report:?}");
     for wrong in [Shape { pg_count: 32, ..small }, Shape { width: 4, ..small }, Shape { pool: PoolId(2), ..small }] {
         assert_eq!(assign(&now, wrong, Some(&before)), Err(PlacementError::PreviousShape));
     }
@@ -389,7 +399,7 @@ fn a_host_that_moves_into_the_domain_of_another_gives_up_the_clash() {
     devices[0].rack = "rack1".into();
     let now = topology(&devices);
     let after = assign(&now, shape, Some(&before)).unwrap();
-    assert_eq!(check(&now, &after).violations, []);
+    assert_eq!(check(&now, &after).violations, [""; 0]);
 }
 
 fn checksum(table: &PgTable) -> u32 {
@@ -449,7 +459,7 @@ fn each_zone_keeps_its_copies_on_different_hosts_as_hosts_come_and_go() {
     };
     let plan = |topology: &Topology, targets: &PgTable| {
         let holders = xsan_placement::Holders { topology, targets, earlier: &[], emptied: &none };
-        xsan_placement::plan(&holders, &FormerPositions::new(), &none, &none)
+        xsan_placement::plan(&holders, PG_COUNT, &FormerPositions::new(), &none, &none)
     };
     let mut table = assign(&hosts(&[0, 1, 3, 4]), shape(4, FailureDomain::Host), None).unwrap();
     for nodes in [&[0, 1, 3, 4][..], &[0, 1, 3, 4, 5, 6, 7], &[0, 1, 2, 3, 4, 5, 6, 7], &[0, 2, 5, 7]] {

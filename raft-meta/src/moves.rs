@@ -10,7 +10,7 @@ use crate::state::{MetaState, NodeState, Pool};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_placement::{Holders, PgTable, Position, Topology, plan_split};
+use xsan_placement::{Holders, PgTable, Position, Topology};
 use xsan_types::{DeviceId, Epoch, PoolId};
 
 /// Gives the positions of a pool the targets that the planner chooses. It starts a move, or changes the running one.
@@ -109,8 +109,9 @@ impl MetaState {
         returned.retain(|device, _| pool.next.is_none() || is_up(device));
         let emptied = &self.emptied.get(&pool.id).cloned().unwrap_or_default();
         let holders = Holders { topology, targets: pool.places(), earlier: &self.tables_before(pool), emptied };
-        let plan =
-            |holders| plan_split(holders, self.first_groups(pool.id), &returned, &command.full, &command.available);
+        let plan = |holders| {
+            xsan_placement::plan(holders, self.first_groups(pool.id), &returned, &command.full, &command.available)
+        };
         // Too few failure domains are left for a balanced table. The planner of a running move still replaces the lost targets that it can.
         let as_moving = Holders { earlier: &[&pool.table], ..holders };
         match plan(&holders) {

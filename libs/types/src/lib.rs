@@ -34,4 +34,4 @@ pub use register::{
     ChangeToken, CheckpointRef, JournalSet, Register, RegisterChange, RegisterError, SetMember, VolumeState,
 };
 pub use scheme::{Scheme, SchemeError};
-pub use units::{BLOCK_BYTES, BlockCount, BlockRange, Lba, format_bytes, parse_bytes};
+pub use units::{BLOCK_BYTES, BlockRange, Lba, format_bytes, parse_bytes};

@@ -41,16 +41,8 @@ impl SegmentName {
 
     /// Reads the encoding of [`SegmentName::to_bytes`]; every bit pattern is a name.
     pub fn from_bytes(bytes: &[u8; SEGMENT_NAME_BYTES]) -> Self {
-        let u64_at = |at: usize| {
-            let mut raw = [0; 8];
-            raw.copy_from_slice(&bytes[at..at + 8]);
-            u64::from_le_bytes(raw)
-        };
-        let u32_at = |at: usize| {
-            let mut raw = [0; 4];
-            raw.copy_from_slice(&bytes[at..at + 4]);
-            u32::from_le_bytes(raw)
-        };
+        let u64_at = |at| crate::bytes::u64_at(bytes, at).expect("the length is fixed");
+        let u32_at = |at| crate::bytes::u32_at(bytes, at).expect("the length is fixed");
         Self {
             volume: VolumeId(u64_at(0)),
             generation: Generation(u64_at(8)),

@@ -12,23 +12,6 @@ pub const BLOCK_BYTES: u64 = 4096;
 #[serde(transparent)]
 pub struct Lba(pub u64);
 
-/// A number of 4 KiB blocks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct BlockCount(pub u64);
-
-impl BlockCount {
-    /// The same length in bytes.
-    pub fn bytes(self) -> u64 {
-        self.0 * BLOCK_BYTES
-    }
-
-    /// Blocks that hold `bytes`, rounded up.
-    pub fn holding(bytes: u64) -> Self {
-        Self(bytes.div_ceil(BLOCK_BYTES))
-    }
-}
-
 impl fmt::Display for Lba {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "b{}", self.0)

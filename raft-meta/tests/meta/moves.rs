@@ -272,7 +272,7 @@ fn random_failures_keep_the_rule_and_give_the_plans_of_version_19() {
         while cluster.plan([]) || cluster.pool().next.is_some() {
             cluster.finish();
         }
-        assert_eq!(check(&cluster.0.topology().unwrap(), &cluster.pool().table).violations, [], "{scheme}");
+        assert_eq!(check(&cluster.0.topology().unwrap(), &cluster.pool().table).violations, [""; 0], "{scheme}");
     }
     assert_eq!(digest, 9_792_291_788_232_385_697);
 }
