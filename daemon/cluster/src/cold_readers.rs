@@ -88,20 +88,11 @@ pub fn domains_needed(view: &MetaState, pool: &Pool) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_meta::{AckPolicy, Command, NodeState};
-    use xsan_types::ClusterId;
+    use raft_meta::Command;
 
     #[test]
     fn a_tier_is_recalled_while_no_more_hosts_read_it_than_may_fail() {
-        let (mut state, pool) = (MetaState::new(ClusterId(1), false), PoolId(1));
-        for number in 1..=6 {
-            let (node, name) = (NodeId(number), format!("n{number}").parse::<raft_meta::Name>().unwrap());
-            state.apply(&Command::AddNode { name: name.clone(), host: name, rack: None, zone: None }).unwrap();
-            state.apply(&Command::AddDevice { device: DeviceId(number.into()), node, capacity: 100 << 30 }).unwrap();
-            state.apply(&Command::SetNodeState { node, state: NodeState::Up }).unwrap();
-        }
-        let (name, scheme, ack) = ("p".parse().unwrap(), "4+2".parse().unwrap(), AckPolicy::Replicated);
-        state.apply(&Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(32), ack }).unwrap();
+        let (mut state, pool) = (crate::testing::cluster(6, "4+2", 32), PoolId(1));
         let tier = |place: &str| Some(Tier { place: place.into(), cold_after_seconds: 60 });
         state.apply(&Command::SetTier { pool, tier: tier("/a") }).unwrap();
         for (readers, seconds) in [(3, 60), (6, 60), (2, 0)] {

@@ -33,6 +33,8 @@ pub mod rpc;
 pub mod schedule;
 pub mod shutdown;
 pub mod sources;
+#[cfg(test)]
+mod testing;
 pub mod ticks;
 mod unsealed;
 pub mod upgrade;

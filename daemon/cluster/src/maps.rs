@@ -291,19 +291,8 @@ mod tests {
 
     #[test]
     fn a_disk_counts_as_given_up_before_its_move_is_planned() {
-        let mut state = MetaState::new(ClusterId(1), true);
-        let [name, host, pool] = ["n1", "h1", "p"].map(|text| text.parse().expect("a name"));
-        let (node, device, ack) = (NodeId(1), DeviceId(1), raft_meta::AckPolicy::Replicated);
-        let scheme = xsan_types::Scheme::replica(1).expect("a scheme");
-        for command in [
-            Command::AddNode { name, host, rack: None, zone: None },
-            Command::AddDevice { device, node, capacity: 1 << 30 },
-            Command::SetNodeState { node, state: NodeState::Up },
-            Command::CreatePool { name: pool, scheme, failure_domain: None, pg_count: Some(4), ack },
-            Command::LoseDevice { device },
-        ] {
-            state.apply(&command).expect("applied");
-        }
+        let mut state = crate::testing::cluster(1, "replica(1)", 4);
+        state.apply(&Command::LoseDevice { device: DeviceId(1) }).expect("applied");
         assert_eq!(given_up(&state, state.pool_named("p").expect("made")).len(), 4);
     }
 

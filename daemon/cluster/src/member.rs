@@ -16,7 +16,7 @@ use xsan_types::{NodeId, PoolId};
 /// How long a host may take to send its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a transaction is built again because its records have changed.
-pub(crate) const TRANSACTION_ATTEMPTS: usize = 16;
+const TRANSACTION_ATTEMPTS: usize = 16;
 
 /// Requests the report of a host.
 #[derive(Serialize, Deserialize)]

@@ -192,8 +192,7 @@ impl<'a> Known<'a> {
 
     /// The finding that says which shards a volume lacks, if its condition is [`Condition::Lacks`].
     pub fn finding(&self, volume: &Volume) -> Option<&'a Finding> {
-        let own = || self.reported(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation);
-        if self.is_served(volume) { own() } else { self.last_word(volume) }
+        if self.is_served(volume) { self.of_owner(volume) } else { self.last_word(volume) }
     }
 
     /// Whether a device takes what is missing on it.
@@ -310,6 +309,11 @@ impl<'a> Known<'a> {
         self.findings.get(&volume.id).into_iter().flatten().copied()
     }
 
+    /// The finding of the present owner. A host that could not take the volume over has an older generation.
+    fn of_owner(&self, volume: &Volume) -> Option<&'a Finding> {
+        self.reported(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation)
+    }
+
     /// What is lacking by a finding, if it says something of the present.
     fn lacks(&self, volume: &Volume, finding: &Finding) -> Option<BTreeSet<DeviceId>> {
         let valid = Asked::of_all(self.view.pools_of(volume).map(|pool| self.valid.get(&pool).copied()))?;
@@ -326,8 +330,7 @@ impl<'a> Known<'a> {
     }
 
     fn of_served(&self, volume: &Volume, served: &VolumeReport) -> Condition {
-        // Whoever could not take it over was there before.
-        let own = self.reported(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation);
+        let own = self.of_owner(volume);
         if let Some(fault) = own.and_then(|own| own.fault.as_ref()).filter(|_| served.engine.segments_lost > 0) {
             return Condition::Closed(fault.clone());
         }
@@ -435,24 +438,13 @@ mod tests {
     use crate::report::Protection;
     use raft_meta::{Command, NodeState, Outcome, SnapshotCommand};
     use xsan_types::{
-        ChangeToken, CheckpointRef, ClusterId, Crc32c, Incarnation, JournalSet, NodeId, PgId, RegisterChange, Scheme,
-        SegmentName, SetId, SetMember,
+        ChangeToken, CheckpointRef, Crc32c, Incarnation, JournalSet, NodeId, PgId, RegisterChange, SegmentName, SetId,
+        SetMember,
     };
 
     /// Three nodes that are up, a pool over them, and a volume that its owner of generation 1 was given.
     fn cluster() -> (MetaState, VolumeId) {
-        let mut state = MetaState::new(ClusterId(1), true);
-        for number in 1..=3 {
-            let [name, host] = [format!("n{number}"), "h".into()].map(|text: String| text.parse().expect("a name"));
-            state.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
-            let (device, node) = (DeviceId(u128::from(number)), NodeId(number));
-            state.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
-            state.apply(&Command::SetNodeState { node, state: NodeState::Up }).expect("up");
-        }
-        let (name, scheme) = ("p".parse().expect("a name"), Scheme::rs(2, 1).expect("a scheme"));
-        let ack = raft_meta::AckPolicy::Replicated;
-        let pool = Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(4), ack };
-        let Ok(Outcome::Pool(pool)) = state.apply(&pool) else { panic!("a pool") };
+        let (mut state, pool) = (crate::testing::cluster(3, "2+1", 4), PoolId(1));
         let name = "v".parse().expect("a name");
         let volume = state.apply(&Command::CreateVolume { name, pool, size: 4096, ack: None });
         let Ok(Outcome::Volume(id)) = volume else { panic!("a volume") };

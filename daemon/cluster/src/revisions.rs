@@ -131,21 +131,10 @@ fn groups(
 mod tests {
     use super::*;
     use raft_meta::Command;
-    use xsan_types::{ClusterId, PoolId, Scheme};
+    use xsan_types::PoolId;
 
     fn cluster() -> MetaState {
-        let mut state = MetaState::new(ClusterId(1), true);
-        for number in 1..=4 {
-            let [name, host] = [format!("n{number}"), "h".into()].map(|text: String| text.parse().expect("a name"));
-            state.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
-            let (device, node) = (DeviceId(u128::from(number)), NodeId(number));
-            state.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
-            state.apply(&Command::SetNodeState { node, state: NodeState::Up }).expect("up");
-        }
-        let (name, scheme) = ("p".parse().expect("a name"), Scheme::replica(2).expect("a scheme"));
-        let ack = raft_meta::AckPolicy::Replicated;
-        state.apply(&Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(8), ack }).expect("made");
-        state
+        crate::testing::cluster(4, "replica(2)", 8)
     }
 
     /// The devices and the number of groups that count as changed after these commands, for a process on node 1.

@@ -3,11 +3,12 @@
 //! The state machine cannot enforce a hold: a refused command stays in the log, where an older release would stop at it. So a
 //! host first stores its intent in the record that a hold would occupy, and only one of the two can succeed.
 
+use crate::Done;
 use crate::error::ClusterError;
 use crate::maps::answers;
-use crate::member::{Member, TRANSACTION_ATTEMPTS};
+use crate::member::Member;
 use raft_meta::format::{FEATURE_VERSION, FEATURE_VERSION_MIN};
-use raft_meta::{MetaError, MetaState, NodeState, Record, Table, Transaction};
+use raft_meta::{MetaState, NodeState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use xsan_api::command;
 use xsan_types::ErrorKind;
@@ -192,30 +193,19 @@ impl Member {
         .await
     }
 
-    /// As [`Member::transact`], which cannot be used because it calls [`Member::permit`].
-    async fn change_gate(
-        &self,
-        decide: impl Fn(&MetaState) -> Result<Transaction, ClusterError> + Send,
-    ) -> Result<(), ClusterError> {
-        for _ in 0..TRANSACTION_ATTEMPTS {
-            let view = self.newest_view().await?;
-            let transaction = decide(&view)?;
-            if transaction.is_empty() {
-                return Ok(());
-            }
-            match self.consensus.propose(transaction.into()).await {
-                Err(MetaError::RecordChanged) => {}
-                outcome => return Ok(outcome.map(drop)?),
-            }
-        }
-        Err(MetaError::RecordChanged.into())
+    /// The future is boxed because a transaction calls [`Member::permit`], which returns at once for this record's version.
+    fn change_gate<'a>(
+        &'a self,
+        decide: impl Fn(&MetaState) -> Result<Transaction, ClusterError> + Send + 'a,
+    ) -> Done<'a, ()> {
+        Box::pin(self.transact(move |view, changes| decide(view).map(|decided| *changes = decided)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_meta::Command;
+    use raft_meta::{Command, MetaError};
     use xsan_types::ClusterId;
 
     fn state(version: u16) -> MetaState {

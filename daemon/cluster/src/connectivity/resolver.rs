@@ -121,10 +121,6 @@ impl Resolver {
             }
         }
     }
-
-    async fn connect_to(&self, name: &str) -> io::Result<Stream> {
-        Resolved { env: self.0.env.clone(), addresses: self.resolve(name).await? }.open().await
-    }
 }
 
 /// The addresses of one host. Looking them up first keeps a slow name server out of the deadline of a connection.
@@ -181,8 +177,9 @@ impl Network for Resolver {
     fn connect(&self, address: String) -> BoxFuture<'static, io::Result<Stream>> {
         let this = self.clone();
         Box::pin(async move {
-            let connected = this.connect_to(&address).await;
-            connected.map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
+            let connect =
+                async { Resolved { env: this.0.env.clone(), addresses: this.resolve(&address).await? }.open().await };
+            connect.await.map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
         })
     }
 }
