@@ -97,7 +97,7 @@ pub(crate) fn assign_by_age(
         plan.balance(&joined, vacated, former);
         if first_groups < shape.pg_count && joined.contains(&true) {
             // Many devices that join at once also take from each other, which leaves the old ones overloaded.
-            plan.give_excess(Donors::All, |at, slot| joined[at] && slot.has_room());
+            plan.give_excess(Donors::All, |at, slot| joined[at] && slot.is_below_share());
         }
         (table, settled) = (plan.into_table(), pg_count);
     }
@@ -272,7 +272,7 @@ impl Plan {
             picked.truncate(count);
         };
         let free = || (0u32..).zip(&self.layout.domains).filter(|(at, _)| self.used_by[*at as usize] != pg + 1);
-        for (at, domain) in free().filter(|(_, domain)| domain.has_room()) {
+        for (at, domain) in free().filter(|(_, domain)| domain.is_below_share()) {
             offer(exponential(combine(hash, domain.hash)) / domain.weight, at, count);
         }
         if picked.len() == count {
@@ -280,7 +280,7 @@ impl Plan {
         }
         // Near the end of a fresh table few domains have room: go on with those that are nearest to their share.
         let mut rest: Vec<(f64, u32)> = free()
-            .filter(|(_, domain)| !domain.has_room())
+            .filter(|(_, domain)| !domain.is_below_share())
             .map(|(at, domain)| (f64::from(domain.load) - domain.target, at))
             .collect();
         rest.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
@@ -291,7 +291,7 @@ impl Plan {
     /// The device of a domain for a group: by weighted score among those with room, else the one least beyond its
     /// share.
     fn pick_slot(&self, hash: u64, domain: u32) -> u32 {
-        let score = |slot: &Slot| match slot.has_room() {
+        let score = |slot: &Slot| match slot.is_below_share() {
             true => (0, exponential(combine(hash, slot.hash)) / slot.weight),
             false => (1, slot.excess()),
         };
@@ -323,7 +323,7 @@ impl Plan {
         let slot = |at: &u32| self.layout.slots.get(*at as usize);
         let (to, group, index) = (&self.layout.slots[receiver as usize], self.group(group), usize::from(index));
         let mut others = group.iter().enumerate().filter(|(other, _)| *other != index).filter_map(|(_, at)| slot(at));
-        to.has_room()
+        to.is_below_share()
             && group.get(index).and_then(slot).is_some_and(|from| from.excess() >= 0.0)
             && others.all(|other| other.domain != to.domain)
     }

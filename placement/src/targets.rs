@@ -27,7 +27,7 @@ impl Slot {
     }
 
     /// Whether one more position stays within the fair share rounded up.
-    pub fn has_room(&self) -> bool {
+    pub fn is_below_share(&self) -> bool {
         f64::from(self.load) < self.target.ceil()
     }
 }
@@ -44,7 +44,7 @@ pub(crate) struct Domain {
 }
 
 impl Domain {
-    pub fn has_room(&self) -> bool {
+    pub fn is_below_share(&self) -> bool {
         f64::from(self.load) < self.target.ceil()
     }
 }

@@ -131,7 +131,7 @@ impl MetaState {
     }
 
     /// Another host has the devices of a node that is gone: they take data again.
-    pub(crate) fn take_in_again(&mut self, node: NodeId) {
+    pub(crate) fn mark_in_again(&mut self, node: NodeId) {
         for device in self.devices.values_mut().filter(|device| device.node == node) {
             if self.set_aside.remove(&device.id) {
                 device.state = DeviceState::In;

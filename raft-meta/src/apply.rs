@@ -64,7 +64,7 @@ impl MetaState {
             Command::RaiseVersion { .. } => Ok(Outcome::Done),
             Command::SetTier { pool, tier } => self.set_tier(*pool, tier.as_ref()),
             Command::Policy(command) => self.change_policies(command),
-            Command::Home(command) => self.change_home(command),
+            Command::Home(command) => self.change_pool(command),
             Command::Rebalance(command) => self.rebalance(command),
             Command::SetAside { devices, epoch } => self.set_aside(devices, *epoch),
             Command::SetMaintenance { node, seconds } => self.set_maintenance(*node, *seconds),

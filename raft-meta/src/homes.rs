@@ -66,7 +66,7 @@ impl MetaState {
         self.live_volumes().filter(move |volume| volume.pool == pool || is_leaving(volume.id))
     }
 
-    pub(crate) fn change_home(&mut self, command: &HomeCommand) -> Result<Outcome, MetaError> {
+    pub(crate) fn change_pool(&mut self, command: &HomeCommand) -> Result<Outcome, MetaError> {
         match *command {
             HomeCommand::Change { volume, pool } => {
                 if !self.pools.contains_key(&pool) {

@@ -310,7 +310,7 @@ impl MetaState {
         for device in self.devices.values_mut().filter(|device| device.node == old.id) {
             device.node = id;
         }
-        self.take_in_again(id);
+        self.mark_in_again(id);
         self.maintenance.remove(&old.id);
         self.bump_epoch();
         Ok(id)

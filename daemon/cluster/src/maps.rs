@@ -118,8 +118,8 @@ impl Maps {
             index_pool: view.index_pool(pool.id),
             epoch: view.epoch,
             table,
-            before: places_before(view, pool),
-            given_up: given_up(view, pool),
+            before: former_holders(view, pool),
+            given_up: lost_positions(view, pool),
             lost: &view.lost_devices | &view.removed_devices,
             devices,
             stand_ins: stand_ins(view, pool.id),
@@ -236,7 +236,7 @@ pub fn stand_in_successor(view: &MetaState, holder: DeviceId, shard: ShardId) ->
 }
 
 /// See [`PoolView::given_up`].
-fn given_up(view: &MetaState, pool: &raft_meta::Pool) -> BTreeSet<(u32, usize)> {
+fn lost_positions(view: &MetaState, pool: &raft_meta::Pool) -> BTreeSet<(u32, usize)> {
     let mut positions = BTreeSet::new();
     // The present table, too: a disk is given up some seconds before its move is planned.
     let before = view.tables_before(pool).into_iter().map(|table| &table.positions);
@@ -266,7 +266,7 @@ pub fn domain(node: &Node, device: DeviceId, level: FailureDomain) -> String {
 }
 
 /// The holders of a moving pool besides its targets, without devices that are marked lost.
-pub fn places_before(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<DeviceId>>>> {
+fn former_holders(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<DeviceId>>>> {
     let still_there = |device: &Option<DeviceId>| device.filter(|device| !view.is_given_up(*device));
     let group = |group: &Vec<Option<DeviceId>>| group.iter().map(still_there).collect();
     view.tables_before(pool).into_iter().map(|table| table.positions.iter().map(group).collect()).collect()
@@ -293,7 +293,7 @@ mod tests {
     fn a_disk_counts_as_given_up_before_its_move_is_planned() {
         let mut state = crate::testing::cluster(1, "replica(1)", 4);
         state.apply(&Command::LoseDevice { device: DeviceId(1) }).expect("applied");
-        assert_eq!(given_up(&state, state.pool_named("p").expect("made")).len(), 4);
+        assert_eq!(lost_positions(&state, state.pool_named("p").expect("made")).len(), 4);
     }
 
     #[test]

@@ -192,7 +192,7 @@ impl<'a> Known<'a> {
 
     /// The finding that says which shards a volume lacks, if its condition is [`Condition::Lacks`].
     pub fn finding(&self, volume: &Volume) -> Option<&'a Finding> {
-        if self.is_served(volume) { self.of_owner(volume) } else { self.last_word(volume) }
+        if self.is_served(volume) { self.of_owner(volume) } else { self.final_report(volume) }
     }
 
     /// Whether a device takes what is missing on it.
@@ -210,13 +210,13 @@ impl<'a> Known<'a> {
         match self.served.get(&volume.id) {
             Some(served) => served.space,
             None if is_blank(volume) => Some(Space::default()),
-            None => self.last_word(volume)?.space,
+            None => self.final_report(volume)?.space,
         }
     }
 
     /// Whether an idle volume has something that is to go to its pool's bucket, or to come back from there.
     pub fn cools(&self, volume: &Volume, tier: &Tier, now_millis: u64) -> bool {
-        let Some((word, space)) = self.last_word(volume).and_then(|word| Some((word, word.space?))) else {
+        let Some((report, space)) = self.final_report(volume).and_then(|report| Some((report, report.space?))) else {
             return false;
         };
         match u64::from(tier.cold_after_seconds) * 1000 {
@@ -224,7 +224,7 @@ impl<'a> Known<'a> {
             0 => space.cold_live_bytes > 0 || space.cold_in(volume.pool).0 > 0 && !self.view.is_converting(volume.id),
             // Nobody has touched it since.
             after => {
-                let is_old = word.noted_millis.is_some_and(|noted| noted.saturating_add(after) <= now_millis);
+                let is_old = report.noted_millis.is_some_and(|noted| noted.saturating_add(after) <= now_millis);
                 is_old && space.live_bytes > space.cold_live_bytes
             }
         }
@@ -232,33 +232,33 @@ impl<'a> Known<'a> {
 
     /// Whether an idle volume has data to move to its pool, or was moved and nobody has said so.
     pub fn changes_pool(&self, volume: &Volume) -> bool {
-        let space = self.last_word(volume).and_then(|word| word.space);
+        let space = self.final_report(volume).and_then(|report| report.space);
         let has_work = || is_blank(volume) || space.is_some_and(|space| !space.is_held_elsewhere(volume));
         self.view.leaving.contains_key(&volume.id) && has_work()
     }
 
     /// Whether an idle volume has plain data to encrypt, or has none left and nobody has recorded that.
     pub fn needs_encryption(&self, volume: &Volume) -> bool {
-        let word = || self.last_word(volume).and_then(|word| word.space?.plain);
-        self.view.is_converting(volume.id) && word().is_none_or(|plain| !plain.is_held(self.view, volume))
+        let plain = || self.final_report(volume).and_then(|report| report.space?.plain);
+        self.view.is_converting(volume.id) && plain().is_none_or(|plain| !plain.is_held(self.view, volume))
     }
 
     /// Whether an idle volume had no space for stand-ins, and devices may have been added since.
     pub fn may_gain_stand_ins(&self, volume: &Volume) -> bool {
-        self.last_word(volume).is_some_and(|word| {
-            let epoch = word.asked.map(|it| it.epoch).max(word.silent.as_ref().map(|it| it.epoch));
-            word.protection.unprotected > 0 && epoch < Some(self.view.epoch)
+        self.final_report(volume).is_some_and(|report| {
+            let epoch = report.asked.map(|it| it.epoch).max(report.silent.as_ref().map(|it| it.epoch));
+            report.protection.unprotected > 0 && epoch < Some(self.view.epoch)
         })
     }
 
     /// Whether an idle volume had no space for some stand-ins.
     pub fn lacks_stand_ins(&self, volume: &Volume) -> bool {
-        self.last_word(volume).is_some_and(|word| word.protection.unprotected > 0)
+        self.final_report(volume).is_some_and(|report| report.protection.unprotected > 0)
     }
 
     /// Whether an idle volume has garbage that an owner would reclaim.
     pub fn needs_cleaning(&self, volume: &Volume) -> bool {
-        let space = self.last_word(volume).filter(|word| word.fault.is_none()).and_then(|word| word.space);
+        let space = self.final_report(volume).filter(|report| report.fault.is_none()).and_then(|report| report.space);
         space.is_some_and(|space| space.needs_cleaning(self.view))
     }
 
@@ -366,7 +366,7 @@ impl<'a> Known<'a> {
     }
 
     /// What the last owner of an idle volume said at its end, if nobody has changed anything since.
-    fn last_word(&self, volume: &Volume) -> Option<&'a Finding> {
+    fn final_report(&self, volume: &Volume) -> Option<&'a Finding> {
         let (newest, register) = (self.newest(volume)?, volume.register());
         // Somebody may have taken it since, and ended before it changed anything.
         let is_handed_over = volume.register.is_handed_over();
@@ -379,8 +379,8 @@ impl<'a> Known<'a> {
         if let Some(fault) = fault.and_then(|newest| newest.fault.as_ref()) {
             return Condition::Closed(fault.clone());
         }
-        let Some(word) = self.last_word(volume) else { return Condition::Unchecked };
-        match self.lacks(volume, word) {
+        let Some(report) = self.final_report(volume) else { return Condition::Unchecked };
+        match self.lacks(volume, report) {
             None => Condition::Unchecked,
             Some(lacks) if lacks.is_empty() => Condition::Whole,
             Some(lacks) => Condition::Lacks(lacks),
@@ -389,7 +389,7 @@ impl<'a> Known<'a> {
 
     /// Whether somebody has to take an idle volume over: only an owner finds and fills what is missing, leaves a journal, seals open rows.
     pub fn needs_owner(&self, volume: &Volume) -> bool {
-        let noted = || self.last_word(volume)?.noted_millis;
+        let noted = || self.final_report(volume)?.noted_millis;
         let is_needed = || match self.condition(volume) {
             Condition::Blank => false,
             _ if noted().is_some_and(|noted| noted < self.due_before_millis) => true,
@@ -462,7 +462,7 @@ mod tests {
         state.apply(&Command::ChangeRegister { volume, generation, version, token, change }).expect("changed");
     }
 
-    fn word(state: &MetaState, volume: VolumeId, lacks: &[u128]) -> NodeReport {
+    fn report_of(state: &MetaState, volume: VolumeId, lacks: &[u128]) -> NodeReport {
         let pool = state.pools.values().next().expect("a pool");
         let finding = Finding {
             volume,
@@ -485,7 +485,7 @@ mod tests {
     #[test]
     fn a_volume_whose_owner_ended_without_a_word_needs_another_one() {
         let (state, id) = cluster();
-        let reports = [word(&state, id, &[])];
+        let reports = [report_of(&state, id, &[])];
         let known = Known::new(&state, &reports);
         assert_eq!(known.condition(&state.volumes[&id]), Condition::Unchecked);
         assert!(known.needs_owner(&state.volumes[&id]) && known.lost_its_server(&state.volumes[&id]));
@@ -510,7 +510,7 @@ mod tests {
         let (state, id) = cluster();
         let volume = &state.volumes[&id];
         let survives = |lacks: &[u128], present: &[u128]| {
-            let report = word(&state, id, lacks);
+            let report = report_of(&state, id, lacks);
             let mut known = Known::new(&state, [&report]);
             known.present.extend(present.iter().copied().map(DeviceId));
             known.since(volume.pool, Epoch(state.epoch.0 + 1));
@@ -524,7 +524,7 @@ mod tests {
         let (state, id) = cluster();
         let volume = &state.volumes[&id];
         let is_beyond = |has_filled_all, planned: Epoch| {
-            let mut report = word(&state, id, &[2]);
+            let mut report = report_of(&state, id, &[2]);
             report.findings[0].fault = Some(Fault { is_lost: true, ..Fault::default() });
             report.findings[0].has_filled_all = has_filled_all;
             let mut known = Known::new(&state, [&report]);
@@ -548,7 +548,7 @@ mod tests {
         let made = state.apply(&Command::Snapshot(SnapshotCommand::Clone { volume: id, snapshot: name.clone(), name }));
         let Ok(Outcome::Volume(clone)) = made else { panic!("a clone") };
         let origin_of = |volume: VolumeId, is_lost| {
-            let mut report = word(&state, id, &[]);
+            let mut report = report_of(&state, id, &[]);
             report.findings[0].fault = Some(Fault { is_lost, ..Fault::default() });
             Known::new(&state, [&report]).lost_origin(&state.volumes[&volume]).map(|origin| origin.id)
         };
@@ -560,7 +560,7 @@ mod tests {
         let (mut state, id) = cluster();
         write_checkpoint(&mut state, id);
         change(&mut state, id, RegisterChange::Set(None));
-        let reports = [word(&state, id, &[])];
+        let reports = [report_of(&state, id, &[])];
         let space = |state: &MetaState, reports: &[NodeReport]| {
             let known = Known::new(state, reports);
             (known.space(&state.volumes[&id]), known.pool_space(&state.pools[&state.volumes[&id].pool]))

@@ -24,7 +24,7 @@ pub enum Standing {
     /// May vote.
     Good,
     /// May go on voting, and is not chosen anew: its node is away, or it has not caught up.
-    Away,
+    Offline,
     /// Votes until another can: its node is down or its replica silent, and its devices were set aside. It may still come back.
     Lost,
     /// Must not vote: its node is being emptied, or is the witness of a single host.
@@ -93,14 +93,14 @@ impl Input {
                 _ if idle_witness.is_some_and(|witness| witness.id == member.node) => Standing::Leaving,
                 Some(state)
                     if (state == NodeState::Down || !is_current(replica))
-                        && is_set_aside(&machine.state, member.node) =>
+                        && is_marked_out(&machine.state, member.node) =>
                 {
                     Standing::Lost
                 }
-                Some(NodeState::Down | NodeState::Suspect) => Standing::Away,
+                Some(NodeState::Down | NodeState::Suspect) => Standing::Offline,
                 Some(NodeState::Joining | NodeState::Up) => Standing::Good,
             };
-            let standing = if is_current(replica) { standing } else { standing.max(Standing::Away) };
+            let standing = if is_current(replica) { standing } else { standing.max(Standing::Offline) };
             let domain = domain(&machine.state, member.node, node);
             Candidate { replica, node: member.node, domain, standing, votes }
         });
@@ -113,7 +113,7 @@ impl Input {
 }
 
 /// Whether nobody waits for a node's devices any more (docs/design/disks.md#marking-out).
-fn is_set_aside(state: &MetaState, node: NodeId) -> bool {
+fn is_marked_out(state: &MetaState, node: NodeId) -> bool {
     let devices = || state.devices.iter().filter(|(_, device)| device.node == node);
     devices().any(|(id, _)| state.set_aside.contains(id))
         && devices().all(|(_, device)| device.state != DeviceState::In)
@@ -161,8 +161,9 @@ pub fn next_step(input: &Input) -> Option<Next> {
 
 /// Who should vote.
 fn wanted_voters(input: &Input) -> BTreeSet<ReplicaId> {
-    let may =
-        |member: &&Candidate| member.standing == Standing::Good || (member.standing == Standing::Away && member.votes);
+    let may = |member: &&Candidate| {
+        member.standing == Standing::Good || (member.standing == Standing::Offline && member.votes)
+    };
     let mut pool: Vec<&Candidate> = input.members.iter().filter(may).collect();
     // Voters keep their place before others take it, the leader first.
     pool.sort_by_key(|member| (!member.votes, member.replica != input.leader, member.standing, member.node));

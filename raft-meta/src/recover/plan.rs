@@ -178,7 +178,7 @@ pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_
         let doubt = doubt(old, &evidence, volume, &newer, is_outdated);
         volumes.push(recover_volume(&mut state, volume, generation, newer, doubt));
     }
-    let given_up_devices = give_up(&mut state, &left_out, &evidence.missing)?;
+    let given_up_devices = mark_lost(&mut state, &left_out, &evidence.missing)?;
     let at_risk = state.live_volumes().filter(|volume| {
         (!given_up_devices.is_empty() && is_at_risk(&state, volume, &evidence.missing))
             || choice.as_ref().is_some_and(|choice| choice.volumes_at_risk.contains(&volume.name.to_string()))
@@ -211,7 +211,7 @@ pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_
 
 /// Marks the missing devices of the left-out nodes as lost (docs/design/disks.md#giving-up).
 /// An older cluster could not accept them again afterwards.
-fn give_up(
+fn mark_lost(
     state: &mut MetaState,
     left_out: &[NodeId],
     missing: &BTreeSet<DeviceId>,

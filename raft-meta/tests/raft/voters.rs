@@ -82,10 +82,10 @@ fn two_voters_never_share_a_host_and_racks_are_spread() {
 #[test]
 fn a_node_that_is_away_keeps_its_vote_and_gets_none() {
     let mut input = cluster(4, 3);
-    input.members[1].standing = Standing::Away;
+    input.members[1].standing = Standing::Offline;
     assert_eq!(next_step(&input), None);
     let mut input = cluster(4, 1);
-    input.members[3].standing = Standing::Away;
+    input.members[3].standing = Standing::Offline;
     assert_eq!(settle(&mut input), BTreeSet::from([1, 2, 3]));
 }
 
@@ -125,10 +125,10 @@ fn a_leader_on_a_node_that_is_emptied_hands_over() {
 fn a_wiped_replica_keeps_its_vote_until_its_successor_has_caught_up() {
     let mut input = cluster(3, 3);
     input.members[2].standing = Standing::Gone;
-    input.members.push(Candidate { node: NodeId(3), ..member(4, "", "h3", Standing::Away, false) });
+    input.members.push(Candidate { node: NodeId(3), ..member(4, "", "h3", Standing::Offline, false) });
     assert_eq!(next_step(&input), None, "three vote, two of them alive");
     // And if another node goes away meanwhile.
-    input.members[1].standing = Standing::Away;
+    input.members[1].standing = Standing::Offline;
     assert_eq!(next_step(&input), None);
     input.members[1].standing = Standing::Good;
     input.members[3].standing = Standing::Good;
@@ -144,7 +144,7 @@ fn a_wiped_replica_keeps_its_vote_until_its_successor_has_caught_up() {
 fn a_node_wiped_twice_leaves_nothing_behind() {
     let mut input = cluster(3, 3);
     input.members[2].standing = Standing::Gone;
-    for (id, standing) in [(4, Standing::Gone), (5, Standing::Away)] {
+    for (id, standing) in [(4, Standing::Gone), (5, Standing::Offline)] {
         input.members.push(Candidate { node: NodeId(3), ..member(id, "", "h3", standing, false) });
     }
     assert_eq!(settle(&mut input), BTreeSet::from([1, 2, 3]));
@@ -156,7 +156,7 @@ fn a_node_wiped_twice_leaves_nothing_behind() {
 #[test]
 fn the_one_voter_of_two_hosts_is_not_doubled_and_grows_to_three_at_once() {
     let mut input = cluster(3, 1);
-    input.members[2].standing = Standing::Away;
+    input.members[2].standing = Standing::Offline;
     assert_eq!(next_step(&input), None, "two voters would need both");
     input.members[2].standing = Standing::Good;
     assert_eq!(settle(&mut input), BTreeSet::from([1, 2, 3]));
@@ -165,13 +165,13 @@ fn the_one_voter_of_two_hosts_is_not_doubled_and_grows_to_three_at_once() {
 #[test]
 fn three_voters_grow_to_five_at_once() {
     let mut input = cluster(5, 3);
-    input.members[4].standing = Standing::Away;
+    input.members[4].standing = Standing::Offline;
     assert_eq!(next_step(&input), None);
     input.members[4].standing = Standing::Good;
     assert_eq!(settle(&mut input).len(), 5);
     // And one to three where five could be.
     let mut input = cluster(5, 1);
-    (input.members[3].standing, input.members[4].standing) = (Standing::Away, Standing::Away);
+    (input.members[3].standing, input.members[4].standing) = (Standing::Offline, Standing::Offline);
     assert_eq!(settle(&mut input), BTreeSet::from([1, 2, 3]));
 }
 
@@ -179,7 +179,7 @@ fn three_voters_grow_to_five_at_once() {
 fn a_new_leader_that_has_heard_nobody_changes_nothing() {
     for (count, voters) in [(2, 1), (3, 3), (4, 3), (5, 5), (6, 5), (5, 3)] {
         let mut input = cluster(count, voters);
-        input.members[1..].iter_mut().for_each(|member| member.standing = Standing::Away);
+        input.members[1..].iter_mut().for_each(|member| member.standing = Standing::Offline);
         assert_eq!(next_step(&input), None);
     }
 }
@@ -203,7 +203,7 @@ fn a_removed_node_takes_its_vote_with_it_and_an_emptied_one_too() {
 fn a_vote_that_is_to_go_waits_for_the_fourth_host() {
     for standing in [Standing::Gone, Standing::Leaving] {
         let mut input = cluster(4, 3);
-        (input.members[2].standing, input.members[3].standing) = (standing, Standing::Away);
+        (input.members[2].standing, input.members[3].standing) = (standing, Standing::Offline);
         assert_eq!(next_step(&input), None);
         input.members[3].standing = Standing::Good;
         assert_eq!(settle(&mut input), BTreeSet::from([1, 2, 4]));
@@ -214,7 +214,7 @@ fn a_vote_that_is_to_go_waits_for_the_fourth_host() {
 fn the_living_keep_their_votes_before_the_lost() {
     let mut input = cluster(4, 4);
     (input.members[1].standing, input.members[2].standing) = (Standing::Gone, Standing::Leaving);
-    let away = [member(5, "", "h5", Standing::Away, false), member(6, "", "h6", Standing::Away, false)];
+    let away = [member(5, "", "h5", Standing::Offline, false), member(6, "", "h6", Standing::Offline, false)];
     input.members.extend(away);
     input.members.remove(3);
     assert_eq!(settle(&mut input), BTreeSet::from([1, 2, 3]));
@@ -225,7 +225,7 @@ fn the_living_keep_their_votes_before_the_lost() {
 #[test]
 fn a_leader_hands_over_before_its_vote_goes() {
     let mut input = cluster(4, 3);
-    (input.members[0].standing, input.members[3].standing) = (Standing::Leaving, Standing::Away);
+    (input.members[0].standing, input.members[3].standing) = (Standing::Leaving, Standing::Offline);
     assert_eq!(next_step(&input), Some(Next::Transfer(ReplicaId(2))));
     assert_eq!(settle(&mut input), BTreeSet::from([1, 2, 3]));
     input.members[3].standing = Standing::Good;
@@ -241,7 +241,7 @@ fn votes_wait_for_a_node_that_was_admitted_and_has_no_replica_yet() {
     input.awaited.insert([String::new(), String::new(), "h3".to_owned()]);
     assert_eq!(next_step(&input), None);
     input.awaited.clear();
-    input.members.push(member(4, "", "h3", Standing::Away, false));
+    input.members.push(member(4, "", "h3", Standing::Offline, false));
     assert_eq!(next_step(&input), None);
     input.members[3].standing = Standing::Good;
     assert_eq!(settle(&mut input), BTreeSet::from([1, 2, 4]));
@@ -268,7 +268,7 @@ fn the_metadata_says_who_stays_who_goes_and_who_is_awaited() {
         let standings: Vec<Standing> = input.members.iter().map(|member| member.standing).collect();
         (standings, input.awaited.iter().map(|domain| domain[2].clone()).collect::<Vec<_>>())
     };
-    let (away, gone, good) = (Standing::Away, Standing::Gone, Standing::Good);
+    let (away, gone, good) = (Standing::Offline, Standing::Gone, Standing::Good);
     assert_eq!(standings(&machine, 0), (vec![gone, away, gone, good], vec!["h4".to_owned()]));
     assert_eq!(standings(&machine, 5), (vec![gone, away, gone, away], vec!["h4".to_owned()]));
     machine.members.insert(ReplicaId(7), Member { node: NodeId(4), since: 10 });
@@ -301,7 +301,7 @@ fn check_kept(before: &Input, after: &BTreeSet<u64>) {
 /// All clusters of up to four members with any standing and any votes, leader included: it comes to rest, and rightly.
 #[test]
 fn every_small_cluster_comes_to_rest() {
-    let standings = [Standing::Good, Standing::Away, Standing::Lost, Standing::Leaving, Standing::Gone];
+    let standings = [Standing::Good, Standing::Offline, Standing::Lost, Standing::Leaving, Standing::Gone];
     for count in 1..=4_u32 {
         for word in 0..10_u32.pow(count) {
             let members: Vec<Candidate> = (0..count)

@@ -263,7 +263,7 @@ impl Dispatcher {
         let mut end = std::pin::pin!(end);
         while self.parked.is_some() {
             assert!(self.core.poll().is_none(), "an observer writes nothing");
-            self.give_out();
+            self.publish();
             tokio::select! {
                 biased;
                 done = &mut end => return done,
@@ -288,7 +288,7 @@ impl Dispatcher {
             return self.observe_until(wait).await;
         }
         self.core.give_up();
-        self.give_out();
+        self.publish();
         while self.closing.is_none() {
             let request = tokio::select! {
                 biased;
@@ -320,7 +320,7 @@ impl Dispatcher {
             }
             None => self.core.written(),
         }
-        self.give_out();
+        self.publish();
     }
 
     /// Whether a leader waits for its disk, and no other is known. A slow write must not restart the work of a leader.
@@ -441,7 +441,7 @@ impl Dispatcher {
     }
 
     /// Shows the new state, answers, sends: in this order.
-    pub fn give_out(&mut self) {
+    pub fn publish(&mut self) {
         if self.check_history() {
             self.publish_view();
         }

@@ -127,7 +127,7 @@ impl Shell {
             tracing::error!(%error, "cannot replace the damaged metadata replica");
             if !self.survive(error).await {
                 self.dispatcher.is_guarded = false;
-                return self.dispatcher.give_out();
+                return self.dispatcher.publish();
             }
         }
         self.dispatcher.core = new_core(&self.dispatcher.env, stored, self.dispatcher.options, true);
@@ -143,7 +143,7 @@ impl Shell {
     async fn drive(&mut self) {
         while !self.has_given_up {
             let write = self.dispatcher.core.poll();
-            self.dispatcher.give_out();
+            self.dispatcher.publish();
             let Some(write) = write.filter(|_| self.dispatcher.core.fault().is_none()) else { break };
             if !self.persist(&write).await {
                 break;
@@ -207,7 +207,7 @@ impl Shell {
         self.note_write(Some(&error));
         if !is_out_of_space(&error) && !self.dispatcher.is_guarded {
             self.dispatcher.core.fail(Fault::Log(error));
-            self.dispatcher.give_out();
+            self.dispatcher.publish();
             return false;
         }
         tracing::error!(%error, "cannot write the metadata log; retrying");
@@ -287,7 +287,7 @@ impl Shell {
 
     async fn end(mut self) {
         self.dispatcher.core.give_up();
-        self.dispatcher.give_out();
+        self.dispatcher.publish();
         if let Some(storing) = self.storing.take() {
             // Whoever opens the directory next must not meet a snapshot still on its way.
             storing.await.ok();
