@@ -9,9 +9,7 @@
     reason = "a program of its own: it makes the runtime and watches the clock"
 )]
 
-use raft_meta::{
-    Command, Consensus, GroupOptions, MetaState, Options, RaftGroup, RaftTransport, ReplicaId, SingleReplica,
-};
+use raft_meta::{Command, Consensus, GroupOptions, MetaState, RaftGroup, RaftTransport, ReplicaId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -125,15 +123,9 @@ async fn main() {
     let seconds = arguments.get(2).and_then(|text| text.parse().ok()).unwrap_or(3);
     let (env, time) = (OsRuntime::current(), Duration::from_secs(seconds));
     // Only what this program makes: another path would be a surprise.
-    for name in ["single", "1-1", "3-1", "3-2", "3-3"] {
+    for name in ["1-1", "3-1", "3-2", "3-3"] {
         std::fs::remove_dir_all(base.join(name)).ok();
     }
-    let files = directory(&env, &base, "single").await;
-    let single = SingleReplica::create(&env, files, Options::default(), genesis()).await.expect("create");
-    for clients in [1, 64] {
-        measure("single log", Arc::new(single.clone()), clients, time).await;
-    }
-    single.close().await;
     for voters in [1, 3] {
         let group = group(&env, &base, voters).await;
         let name = format!("raft, {voters} voters");

@@ -2,8 +2,9 @@
 
 use crate::command::Outcome;
 use crate::format::DEFAULTS_SINCE;
+use crate::sharing::SharedMap;
 use crate::state::MetaState;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
 use xsan_types::{NodeId, VolumeId};
 
@@ -116,22 +117,10 @@ impl MetaState {
     }
 }
 
-/// Encodes the clients of a volume as a list of pairs: the same bytes in postcard, and valid in JSON, whose keys are text.
-pub(crate) mod as_pairs {
-    use super::{Attachment, ClientId};
-    use crate::sharing::SharedMap;
-    use serde::{Deserialize, Deserializer, Serializer};
-    use std::collections::BTreeMap;
-    use xsan_types::VolumeId;
-
-    type Table = SharedMap<VolumeId, BTreeMap<ClientId, Attachment>>;
-
-    pub fn serialize<S: Serializer>(table: &Table, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(table.iter().map(|(volume, clients)| (volume, clients.iter().collect::<Vec<_>>())))
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Table, D::Error> {
-        let lists = BTreeMap::<VolumeId, Vec<(ClientId, Attachment)>>::deserialize(deserializer)?;
-        Ok(lists.into_iter().map(|(volume, clients)| (volume, clients.into_iter().collect())).collect())
-    }
+/// Encodes the clients of a volume as a list of pairs: the same bytes as a map in postcard, and valid in JSON, whose keys are text.
+pub(crate) fn as_pairs<S: Serializer>(
+    table: &SharedMap<VolumeId, BTreeMap<ClientId, Attachment>>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(table.iter().map(|(volume, clients)| (volume, clients.iter().collect::<Vec<_>>())))
 }

@@ -28,18 +28,11 @@ pub trait Consensus: Send + Sync + 'static {
     /// `NoAnswer`, `Closed`: the view may be stale.
     fn read_barrier(&self) -> BoxFuture<'static, Result<u64, MetaError>>;
 
-    /// The state as known here; a version that does not change any more. Without a barrier it may be stale (with a single
-    /// replica it is not).
+    /// The state as known here; a version that does not change any more. Without a barrier it may be stale.
     fn view(&self) -> Arc<MetaState>;
 
     /// Follows the number of the last applied command: look at the view whenever it grows.
     fn subscribe(&self) -> watch::Receiver<u64>;
-
-    /// Writes a snapshot and cuts the log; for tests and for people. It happens by itself as the log grows.
-    ///
-    /// # Errors
-    /// `NoAnswer`: the old log goes on.
-    fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>>;
 
     /// Completes when this host's data disks hold the current view, as far as they take writes
     /// (docs/design/metadata.md#the-copy-on-the-data-disks). Called before data is freed because of that view.

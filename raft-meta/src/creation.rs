@@ -105,16 +105,6 @@ impl Creation {
         self.options.keys().map(|tag| tag.definition().since).fold(own, u16::max)
     }
 
-    /// Whether [`Creation::first_step`] is all that it needs.
-    pub fn is_one_step(&self) -> bool {
-        self.options.is_empty()
-            && match &self.object {
-                NewObject::Volume { address, .. } => address.is_none(),
-                NewObject::Clone { size, pool, policy, .. } => size.is_none() && pool.is_none() && policy.is_none(),
-                _ => true,
-            }
-    }
-
     /// The command that creates the object.
     pub fn first_step(&self) -> Command {
         let name = self.name.clone();

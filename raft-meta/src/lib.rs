@@ -2,10 +2,8 @@
 //!
 //! Control only: nothing here is on the path of a guest I/O, and guests go on when it is down. The core is pure:
 //! [`MetaState::apply`] is a deterministic function of state and [`Command`], without clock, randomness or I/O. Around
-//! it stands [`Consensus`], which orders commands and makes them durable: [`RaftGroup`] (one voter or several), and
-//! [`SingleReplica`] (one log, one process; what clusters of `xsan dev` were made with). Reading order: [`state`],
-//! [`command`], [`apply`], [`hosts`], [`addresses`], [`options`], [`register`], [`snapshots`], [`trash`], [`tiers`], [`policies`],
-//! [`homes`], [`consensus`], [`single`], [`mod@format`], [`inspect`], [`mod@raft`], [`detector`].
+//! it stands [`Consensus`], which orders commands and makes them durable; [`RaftGroup`] implements it. Reading order: [`state`],
+//! [`command`], [`apply`], [`records`], [`options`], [`register`], [`consensus`], [`mod@format`], [`mod@raft`], [`detector`].
 //!
 //! Bytes: docs/format/meta.md.
 #![forbid(unsafe_code)]
@@ -32,7 +30,6 @@ pub mod format;
 pub mod homes;
 pub mod hosts;
 pub mod incomplete;
-pub mod inspect;
 mod labels;
 mod lineage;
 mod migration;
@@ -52,7 +49,6 @@ mod reservations;
 pub mod safeguards;
 mod schedules;
 pub mod sharing;
-pub mod single;
 pub mod snapshot_readers;
 pub mod snapshots;
 mod splits;
@@ -92,7 +88,6 @@ pub use register::VolumeRegister;
 pub use safeguards::{SafeguardCommand, Safeguards};
 pub use schedules::NewSchedule;
 pub use sharing::{Shared, SharedMap};
-pub use single::{LOG_FILE, Options, SNAPSHOT_FILE, SingleReplica};
 pub use snapshots::{PinId, PinRecord, Schedule, Snapshot, SnapshotCommand};
 pub use state::{AckPolicy, DeviceRecord, MetaState, Node, NodeState, Pool, VOLUME_BYTES_MAX, Volume};
 pub use tiers::Tier;

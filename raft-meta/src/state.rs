@@ -248,7 +248,7 @@ pub struct MetaState {
     /// Backup schedules, by name.
     pub backup_schedules: Shared<BTreeMap<Name, BackupSchedule>>,
     /// The clients of each volume that has any.
-    #[serde(with = "crate::attachments::as_pairs")]
+    #[serde(serialize_with = "crate::attachments::as_pairs")]
     pub attachments: SharedMap<VolumeId, BTreeMap<ClientId, Attachment>>,
     /// Volumes that an import or restore has not finished writing.
     pub incomplete: SharedMap<VolumeId, Incomplete>,

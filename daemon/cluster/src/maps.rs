@@ -53,7 +53,7 @@ impl Maps {
     }
 
     /// Whether all nodes announce the changes of their devices (docs/design/hosts.md#reports). Otherwise they must be polled.
-    pub fn nodes_announce(&self, _view: &MetaState) -> bool {
+    pub fn nodes_announce(&self) -> bool {
         self.peers.own().is_some()
     }
 
@@ -70,7 +70,7 @@ impl Maps {
             return None;
         }
         let is_short = |device| statuses.get(device).is_some_and(|status| status.need() > 0.0 || !status.has_room());
-        let has_free_space = self.nodes_announce(view) && !view.devices.keys().any(is_short);
+        let has_free_space = self.nodes_announce() && !view.devices.keys().any(is_short);
         tracker.update(view, self.peers.own(), has_free_space, |device, node| Observation {
             is_online: self.is_online(node, device, &absent),
             has_failed: statuses.get(&device).is_some_and(|status| status.failed),

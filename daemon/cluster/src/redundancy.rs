@@ -259,7 +259,7 @@ impl<'a> Known<'a> {
     /// Whether an idle volume has garbage that an owner would reclaim.
     pub fn needs_cleaning(&self, volume: &Volume) -> bool {
         let space = self.final_report(volume).filter(|report| report.fault.is_none()).and_then(|report| report.space);
-        space.is_some_and(|space| space.needs_cleaning(self.view))
+        space.is_some_and(|space| !space.is_settled)
     }
 
     /// The space of all volumes of a pool; `None` if that of any is unknown.

@@ -1,6 +1,6 @@
 //! Metadata and storage nodes in memory, for the unit tests of this crate.
 
-use raft_meta::{AckPolicy, Command, Consensus, MetaState, NodeState, SingleReplica};
+use raft_meta::{AckPolicy, Command, Consensus, MetaState, NodeState, RaftGroup, RaftTransport, ReplicaId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use xsan_env::file::MemoryDirectory;
@@ -17,6 +17,12 @@ pub(crate) const POOL: PoolId = PoolId(1);
 pub(crate) const VOLUME: VolumeId = VolumeId(1);
 const CLUSTER: ClusterId = ClusterId(1);
 const DISK_BYTES: u64 = 64 << 20;
+
+struct Alone;
+
+impl RaftTransport for Alone {
+    fn send(&self, _: ReplicaId, _: Vec<u8>) {}
+}
 
 /// Nodes 1 and 2 with one device each, a pool of two replicas, and a volume.
 pub(crate) async fn metadata(env: &Env) -> Arc<dyn Consensus> {
@@ -37,7 +43,8 @@ pub(crate) async fn metadata(env: &Env) -> Arc<dyn Consensus> {
     for command in &commands {
         state.apply(command).expect("accepted");
     }
-    let replica = SingleReplica::create(env, Arc::new(MemoryDirectory::new()), Default::default(), state).await;
+    let files = Arc::new(MemoryDirectory::new());
+    let replica = RaftGroup::create(env, files, Arc::new(Alone), Default::default(), NodeId(1), state).await;
     Arc::new(replica.expect("created"))
 }
 

@@ -9,10 +9,8 @@ use crate::raft::format::{
     decode_raft_snapshot, encode_frames, encode_log, encode_raft_snapshot, is_intact,
 };
 use crate::raft::known::HISTORY_FILE;
-use crate::raft::machine::{Configuration, Machine, Member};
-use crate::single::{LOG_FILE, Replayed, SNAPSHOT_FILE, replay};
+use crate::raft::machine::Machine;
 use crate::state::MetaState;
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use xsan_env::{AppendFile, Directory};
@@ -123,7 +121,7 @@ async fn replace_log(
 /// The first replica of a new cluster: the only voter.
 ///
 /// # Errors
-/// `Exists` when there is metadata of either kind; `Io`.
+/// `Exists` when there is metadata; `Io`.
 pub(crate) async fn create_first(
     directory: &Arc<dyn Directory>,
     replica: ReplicaId,
@@ -131,14 +129,13 @@ pub(crate) async fn create_first(
     genesis: MetaState,
 ) -> Result<(), FormatError> {
     refuse_existing(directory).await?;
-    // Index 1 and not 0: a replica that joins knows nothing, not even who votes, and must take a snapshot first.
-    write_new(directory, first_machine(replica, node, genesis, 1), replica).await
+    write_new(directory, Machine::first(genesis, &[(replica, node)]), replica).await
 }
 
 /// A replica of an existing cluster that knows nothing yet.
 ///
 /// # Errors
-/// `Exists` when there is metadata of either kind; `Io`.
+/// `Exists` when there is metadata; `Io`.
 pub(crate) async fn create_joining(
     directory: &Arc<dyn Directory>,
     replica: ReplicaId,
@@ -175,14 +172,9 @@ pub(crate) async fn is_damage(directory: &Arc<dyn Directory>, error: &FormatErro
     }
 }
 
-fn first_machine(replica: ReplicaId, node: NodeId, state: MetaState, index: u64) -> Machine {
-    let configuration = Configuration { voters: vec![replica], ..Configuration::default() };
-    let members = BTreeMap::from([(replica, Member { node, since: index })]);
-    Machine { index, term: 1, configuration, members, ..Machine::new(state) }
-}
-
 async fn refuse_existing(directory: &Arc<dyn Directory>) -> Result<(), FormatError> {
-    for name in [RAFT_SNAPSHOT_FILE, SNAPSHOT_FILE] {
+    // Builds before the first release kept their metadata in the second file.
+    for name in [RAFT_SNAPSHOT_FILE, "meta.snapshot"] {
         if directory.read(name).await?.is_some() {
             return Err(FormatError::Exists);
         }
@@ -237,8 +229,6 @@ pub(crate) async fn open(directory: Arc<dyn Directory>, skipped_starts: u64) -> 
     let (mut header, state, entries) = joined(&machine, log)?;
     header.start += 1 + skipped_starts;
     let (log, frames) = replace_log(&directory, &header, &state, &entries).await?;
-    // Left over from a migration that was cut short.
-    remove_single(&directory).await?;
     let base = (header.base_index, header.base_term);
     let stored = Stored { replica: header.replica, start: header.start, machine, base, state, entries };
     Ok((Files { directory, header, log: Some(log), frames }, stored))
@@ -268,36 +258,6 @@ fn joined(machine: &Machine, log: RaftLog) -> Result<(LogHeader, HardState, Vec<
     let last = header.base_index + entries.len() as u64;
     state.commit = state.commit.max(machine.index).min(last);
     Ok((header, state, entries))
-}
-
-/// Makes the only voter of what a [`crate::SingleReplica`] left, if there is such a thing and nothing newer. The state, and
-/// the number of its last command, go on.
-///
-/// # Errors
-/// Those of opening the old files; they are not touched before the new ones are durable.
-pub(crate) async fn migrate_single(
-    directory: &Arc<dyn Directory>,
-    replica: ReplicaId,
-    node: NodeId,
-) -> Result<bool, FormatError> {
-    if directory.read(RAFT_SNAPSHOT_FILE).await?.is_some() {
-        return Ok(false);
-    }
-    let Some(snapshot) = directory.read(SNAPSHOT_FILE).await? else { return Ok(false) };
-    let Replayed { state, index, .. } = replay(&**directory, &snapshot).await?;
-    write_new(directory, first_machine(replica, node, state, index.max(1)), replica).await?;
-    tracing::info!(index, %replica, "converted the single metadata replica to a Raft group with one voter");
-    Ok(true)
-}
-
-/// The old files must not stay: an older release would open them and go on from there.
-async fn remove_single(directory: &Arc<dyn Directory>) -> io::Result<()> {
-    for name in [SNAPSHOT_FILE, LOG_FILE] {
-        if directory.read(name).await?.is_some() {
-            directory.remove(name).await?;
-        }
-    }
-    Ok(())
 }
 
 /// Puts a snapshot in place of the old one.

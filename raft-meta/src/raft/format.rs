@@ -5,7 +5,7 @@
 
 use crate::error::FormatError;
 use crate::format::{
-    CRC_AT, LOG_HEADER_BYTES as COMMON_BYTES, NUMBER_MAX, SNAPSHOT_VERSION, crc_holds, file_header, read_header, seal,
+    CRC_AT, FILE_HEADER_BYTES, NUMBER_MAX, SNAPSHOT_VERSION, crc_holds, file_header, read_header, seal,
 };
 use crate::migration::snapshot::{decode_state, put_state};
 use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, ReplicaId, length, put_entry, read_entries};
@@ -33,7 +33,7 @@ const SNAPSHOT_MAGIC: [u8; 8] = *b"XSANRSNP";
 const FRAME_MARKER: [u8; 4] = *b"XRLG";
 
 /// Bytes before the first frame of a log.
-pub const RAFT_LOG_HEADER_BYTES: usize = COMMON_BYTES + 8 + 8 + 8 + 8;
+pub const RAFT_LOG_HEADER_BYTES: usize = FILE_HEADER_BYTES + 8 + 8 + 8 + 8;
 
 // A frame.
 const FRAME_LENGTH_AT: usize = 4;
@@ -195,12 +195,9 @@ pub struct RaftLog {
 /// # Errors
 /// `Magic`, `Version`, `Damaged` (it is written in one piece with the file: a crash cannot tear it).
 pub fn decode_raft_log_header(bytes: &[u8]) -> Result<LogHeader, FormatError> {
-    let (cluster, _) = read_header(bytes, RAFT_LOG_FILE, LOG_MAGIC, RAFT_LOG_VERSION)?;
-    let damaged = FormatError::Damaged { file: RAFT_LOG_FILE, offset: 0 };
-    let Some(header) = bytes.get(..RAFT_LOG_HEADER_BYTES).filter(|header| crc_holds(header, CRC_AT)) else {
-        return Err(damaged);
-    };
-    let mut reader = Reader::new(header.get(COMMON_BYTES..).unwrap_or_default());
+    let header = bytes.get(..RAFT_LOG_HEADER_BYTES).unwrap_or(bytes);
+    let (cluster, _) = read_header(header, RAFT_LOG_FILE, LOG_MAGIC, RAFT_LOG_VERSION)?;
+    let mut reader = Reader::new(header.get(FILE_HEADER_BYTES..).unwrap_or_default());
     // The id is 64 random bits; the others are numbers.
     let replica = reader.u64().filter(|id| *id != 0).map(ReplicaId);
     let mut number = || reader.u64().filter(|number| *number <= NUMBER_MAX);
@@ -208,7 +205,7 @@ pub fn decode_raft_log_header(bytes: &[u8]) -> Result<LogHeader, FormatError> {
         (Some(replica), Some(start), Some(base_index), Some(base_term)) => {
             Ok(LogHeader { cluster, replica, start, base_index, base_term })
         }
-        _ => Err(FormatError::Content { file: RAFT_LOG_FILE, offset: COMMON_BYTES as u64 }),
+        _ => Err(FormatError::Content { file: RAFT_LOG_FILE, offset: FILE_HEADER_BYTES as u64 }),
     }
 }
 
@@ -299,11 +296,8 @@ pub fn encode_raft_snapshot(machine: &Machine) -> Vec<u8> {
 pub fn decode_raft_snapshot(bytes: &[u8]) -> Result<Machine, FormatError> {
     let file = RAFT_SNAPSHOT_FILE;
     let (cluster, version) = read_header(bytes, file, SNAPSHOT_MAGIC, SNAPSHOT_VERSION)?;
-    if !crc_holds(bytes, CRC_AT) {
-        return Err(FormatError::Damaged { file, offset: 0 });
-    }
-    let content = FormatError::Content { file, offset: COMMON_BYTES as u64 };
-    let machine = read_machine(Reader::new(bytes.get(COMMON_BYTES..).unwrap_or_default()), version).transpose()?;
+    let content = FormatError::Content { file, offset: FILE_HEADER_BYTES as u64 };
+    let machine = read_machine(Reader::new(bytes.get(FILE_HEADER_BYTES..).unwrap_or_default()), version).transpose()?;
     let machine = machine.filter(|machine| machine.state.cluster == cluster).ok_or(content)?;
     machine.state.check()?;
     Ok(machine)

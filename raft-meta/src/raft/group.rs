@@ -116,7 +116,6 @@ type MembersAnswer = oneshot::Sender<Result<(), MembershipError>>;
 enum Request {
     Propose { envelope: Vec<u8>, answer: ProposalAnswer },
     Read { answer: IndexAnswer },
-    Snapshot { answer: IndexAnswer },
     Members { steps: Vec<Step>, answer: MembersAnswer },
     Transfer { to: ReplicaId, answer: MembersAnswer },
     Close { answer: oneshot::Sender<()> },
@@ -204,21 +203,6 @@ impl RaftGroup {
         let group = Self::start(env, replacement, transport, options, Some(known)).await;
         group.shared.condition.lock().damage = Some(damage.to_string());
         Ok(group)
-    }
-
-    /// Opens what is there; what a [`crate::SingleReplica`] left becomes a group of one voter on `node`, for good.
-    ///
-    /// # Errors
-    /// As [`RaftGroup::open`].
-    pub async fn open_or_migrate(
-        env: &Env,
-        directory: Arc<dyn Directory>,
-        transport: Arc<dyn RaftTransport>,
-        options: GroupOptions,
-        node: NodeId,
-    ) -> Result<Self, FormatError> {
-        files::migrate_single(&directory, draw_replica(env), node).await?;
-        Self::open(env, directory, transport, options).await
     }
 
     /// This replica. The id changes when a damaged replica is replaced.
@@ -377,9 +361,5 @@ impl Consensus for RaftGroup {
 
     fn subscribe(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
-    }
-
-    fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
-        ask(&self.requests, |answer| Request::Snapshot { answer })
     }
 }

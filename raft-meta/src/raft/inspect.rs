@@ -1,14 +1,16 @@
-//! Reads the files of a group's replica for people: tolerant of damage, changes nothing.
+//! Reads the files of a replica for `xsan debug meta`. It tolerates damage, and changes nothing.
 
+use crate::backups::BackupSettings;
 use crate::format::decode_command;
-use crate::inspect::SnapshotReport;
 use crate::raft::entry::{LogEntry, Payload};
 use crate::raft::format::{
     RAFT_LOG_HEADER_BYTES, RaftFrame, decode_raft_log_header, decode_raft_snapshot, next_frame_at, raft_frame_at,
 };
 use crate::raft::machine::Machine;
+use crate::state::MetaState;
 use serde::Serialize;
 use std::fmt;
+use std::sync::Arc;
 
 /// One thing found in a log, in order of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -102,10 +104,7 @@ fn push_frame(items: &mut Vec<GroupLogItem>, frame: RaftFrame) {
     let RaftFrame { offset, number, state, entries, .. } = frame;
     let (term, vote, commit) = (state.term, state.vote, state.commit);
     items.push(GroupLogItem::Frame { offset: offset as u64, number, term, vote, commit });
-    items.extend(entries.into_iter().map(|entry| {
-        let says = says(&entry);
-        GroupLogItem::Entry { index: entry.index, term: entry.term, says }
-    }));
+    items.extend(entries.iter().map(|it| GroupLogItem::Entry { index: it.index, term: it.term, says: says(it) }));
 }
 
 fn says(entry: &LogEntry) -> String {
@@ -124,25 +123,27 @@ fn says(entry: &LogEntry) -> String {
 }
 
 /// What a snapshot holds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct GroupSnapshotReport {
     /// Index, term, voters, learners and members, in words; nothing if it cannot be read.
     pub members: String,
+    /// The last entry in it.
+    pub last_index: Option<u64>,
     /// The state.
-    #[serde(flatten)]
-    pub state: SnapshotReport,
+    pub state: Option<Arc<MetaState>>,
+    /// Why it cannot be read.
+    pub fault: Option<String>,
 }
 
 /// Decodes a snapshot. It is one checksummed piece: damaged, nothing of it is shown.
 pub fn inspect_group_snapshot(bytes: &[u8]) -> GroupSnapshotReport {
-    let read = decode_raft_snapshot(bytes);
-    let members = read.as_ref().map(|Machine { index, term, digest, configuration, members, .. }| {
-        let nodes: Vec<_> = members.iter().map(|(replica, member)| format!("{replica} on {}", member.node)).collect();
-        format!("entry {index} of term {term}, digest {digest:016x}; {configuration:?}; members: {}", nodes.join(", "))
-    });
-    let members = members.unwrap_or_default();
-    let state = SnapshotReport::new(read.map(|machine| (machine.state.as_ref().clone(), machine.index)));
-    GroupSnapshotReport { members, state }
+    let Machine { index, term, digest, configuration, members, state, .. } = match decode_raft_snapshot(bytes) {
+        Ok(machine) => machine,
+        Err(error) => return GroupSnapshotReport { fault: Some(error.to_string()), ..Default::default() },
+    };
+    let nodes = Vec::from_iter(members.iter().map(|(id, member)| format!("{id} on {}", member.node))).join(", ");
+    let members = format!("entry {index} of term {term}, digest {digest:016x}; {configuration:?}; members: {nodes}");
+    GroupSnapshotReport { members, last_index: Some(index), state: Some(state), fault: None }
 }
 
 impl fmt::Display for GroupLogItem {
@@ -169,6 +170,59 @@ impl fmt::Display for GroupLogReport {
 impl fmt::Display for GroupSnapshotReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.members)?;
-        write!(f, "{}", self.state)
+        let (Some(state), Some(index)) = (&self.state, self.last_index) else {
+            return writeln!(f, "metadata snapshot: {}", self.fault.as_deref().unwrap_or("unreadable"));
+        };
+        writeln!(f, "metadata snapshot of cluster {} after command {index}, epoch {}", state.cluster, state.epoch)?;
+        for node in state.nodes.values() {
+            writeln!(f, "  {} {} on {} {}", node.id, node.name, node.host, node.state)?;
+        }
+        for device in state.devices.values() {
+            let capacity = xsan_types::format_bytes(device.capacity);
+            writeln!(f, "  device {} of {} {capacity} {:?}", device.id, device.node, device.state)?;
+        }
+        for pool in state.pools.values() {
+            let groups = pool.table.positions.len();
+            let moving = if pool.next.is_some() { ", moving" } else { "" };
+            let on_full = state.on_full(pool.id);
+            writeln!(
+                f,
+                "  {} {} {} over {}, {groups} groups{moving}, on full {on_full}",
+                pool.id, pool.name, pool.scheme, pool.failure_domain
+            )?;
+        }
+        for volume in state.volumes.values() {
+            let register = volume.register();
+            let shared = if state.is_shared(volume.id) { " shared" } else { "" };
+            let trashed = if state.is_trashed(volume.id) { " in the trash" } else { "" };
+            let quota =
+                state.quota(volume.id).map_or_default(|bytes| format!(" quota {}", xsan_types::format_bytes(bytes)));
+            let set = register.set.as_ref().map_or_else(|| "none".to_owned(), |set| set.id.to_string());
+            let checkpoint = register.checkpoint.map_or_else(|| "none".to_owned(), |at| at.segment.to_string());
+            writeln!(
+                f,
+                "  {} {} {:?} {} {} version {} set {set} checkpoint {checkpoint} pins {}{shared}{quota}{trashed}",
+                volume.id,
+                volume.name,
+                register.state,
+                xsan_types::format_bytes(register.size),
+                register.generation,
+                register.version,
+                register.pins.len()
+            )?;
+            if let Some(mark) = state.incomplete(volume.id) {
+                writeln!(f, "    incomplete ({})", mark.operation)?;
+            }
+            for (client, attachment) in state.attachments.get(&volume.id).into_iter().flatten() {
+                writeln!(f, "    attached: {} ({})", attachment.description, client.key)?;
+            }
+        }
+        for (name, schedule) in &state.backup_schedules {
+            let BackupSettings { volumes, place, rule, .. } = &schedule.settings;
+            let volumes = volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+            let (every, attempts) = (rule.every_seconds, schedule.attempts);
+            writeln!(f, "  backup schedule {name} of {volumes} to {place} every {every} s, {attempts} attempts")?;
+        }
+        Ok(())
     }
 }

@@ -104,6 +104,16 @@ impl Machine {
         Self { state: Arc::new(state), ..Self::default() }
     }
 
+    /// The first state of a new group. The first of its `members` is the only voter.
+    pub(crate) fn first(state: MetaState, members: &[(ReplicaId, NodeId)]) -> Self {
+        let mut voters: Vec<ReplicaId> = members.iter().map(|(replica, _)| *replica).collect();
+        let learners = voters.split_off(1);
+        let configuration = Configuration { voters, learners, ..Configuration::default() };
+        let members = members.iter().map(|&(replica, node)| (replica, Member { node, since: 1 })).collect();
+        // Index 1 and not 0: a replica that joins knows nothing, not even who votes, and must take a snapshot first.
+        Self { index: 1, term: 1, configuration, members, ..Self::new(state) }
+    }
+
     /// Applies the entry after the last one.
     ///
     /// # Errors

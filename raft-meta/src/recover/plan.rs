@@ -7,7 +7,7 @@ use super::verdict::{Evidence, Newer, Verdict, is_at_risk};
 use crate::command::Command;
 use crate::format::{GIVE_UP_SINCE, NUMBER_MAX, SAFEGUARDS_SINCE};
 use crate::hosts::Authority;
-use crate::raft::{Configuration, Machine, Member, ReplicaId};
+use crate::raft::{Machine, ReplicaId};
 use crate::records::Table;
 use crate::state::{MetaState, NodeState, Volume};
 use serde::Serialize;
@@ -114,11 +114,7 @@ impl Plan {
     pub fn machine(&self, authority: Authority) -> Machine {
         let mut state = self.state.clone();
         state.hosts.authority = Some(authority);
-        let mut voters: Vec<ReplicaId> = self.members.iter().map(|(replica, _)| *replica).collect();
-        let learners = voters.split_off(1);
-        let configuration = Configuration { voters, learners, ..Configuration::default() };
-        let members = self.members.iter().map(|&(replica, node)| (replica, Member { node, since: 1 })).collect();
-        Machine { index: 1, term: 1, configuration, members, ..Machine::new(state) }
+        Machine::first(state, &self.members)
     }
 }
 

@@ -70,8 +70,8 @@ fn a_batch_keeps_its_format_and_cannot_be_nested() {
     batch.push(Creation { name: name("c"), object, options: [].into() });
     batch.push(Command::Snapshot(SnapshotCommand::StopFlattening { volume: VOLUME }));
     let command = Command::from(batch);
-    let written = || format::encode_frame(1, &[format::encode_command(&command)]);
-    assert_eq!((command.version(), golden("batch-command-v1.bin", written)), (24, written()));
+    assert_eq!(command.version(), 24);
+    crate::golden::assert_commands("batch-command-v1.bin", std::slice::from_ref(&command));
     assert_eq!(format::decode_command(&format::encode_command(&command), 0).unwrap(), command);
 
     let empty = format::encode_command(&Batch::default().into());
@@ -82,6 +82,6 @@ fn a_batch_keeps_its_format_and_cannot_be_nested() {
 fn the_expectation_of_a_snapshot_keeps_its_format() {
     let pin = raft_meta::PinId { volume: VOLUME, root: 300 };
     let command = Command::Snapshot(SnapshotCommand::Expect { pin, name: name("s") });
-    let written = || format::encode_frame(1, &[format::encode_command(&command)]);
-    assert_eq!((command.version(), golden("expect-snapshot-v1.bin", written)), (24, written()));
+    assert_eq!(command.version(), 24);
+    crate::golden::assert_commands("expect-snapshot-v1.bin", std::slice::from_ref(&command));
 }

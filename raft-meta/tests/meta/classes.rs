@@ -118,8 +118,7 @@ fn commands_and_records_of_classes_keep_their_format() {
         create("2+1", Some("hdd"), Some("ssd")).into(),
     ];
     assert!(commands.iter().all(|command| command.version() == 24));
-    let written = || format::encode_frame(1, &commands.iter().map(format::encode_command).collect::<Vec<_>>());
-    assert_eq!(golden("class-commands-v1.bin", written), written());
+    crate::golden::assert_commands("class-commands-v1.bin", &commands);
 
     let bytes = golden("snapshot-classes-v24.bin", || format::encode_snapshot(&hybrid().0, 20));
     let (read, _) = format::decode_snapshot(&bytes).unwrap();
@@ -148,8 +147,8 @@ fn a_pool_and_its_index_keep_their_zones_and_their_format() {
     };
     assert!(refusal(&mut state, create(["b", "c"])).contains("2 hosts with devices in zone c"));
     let command = create(["a", "b"]);
-    let written = || format::encode_frame(1, &[format::encode_command(&command)]);
-    assert_eq!((command.version(), golden("zone-commands-v1.bin", written)), (25, written()));
+    assert_eq!(command.version(), 25);
+    crate::golden::assert_commands("zone-commands-v1.bin", std::slice::from_ref(&command));
     ask(&mut state, command).unwrap();
     ask(&mut state, ClassCommand::SetPool(POOL, classes(Some("hdd"), Some("ssd")))).unwrap();
     for pool in state.pools.values() {

@@ -7,11 +7,13 @@
 use crate::homes::{home_commands, served_volumes};
 use crate::snapshots::{pinned, snapshot_commands};
 use crate::support::{
-    CLUSTER, VOLUME, change, checkpoint, create_pool, create_volume, device, name, nodes, segment, set, state_after,
+    VOLUME, change, checkpoint, create_pool, create_volume, device, name, nodes, segment, set, state_after,
     whole_cluster,
 };
 use crate::trash::trash_commands;
-use raft_meta::inspect::{LogItem, inspect_log, inspect_snapshot};
+use raft_meta::raft::Machine;
+use raft_meta::raft::format::encode_raft_snapshot;
+use raft_meta::raft::inspect::{GroupSnapshotReport, inspect_group_snapshot};
 use raft_meta::{
     AckPolicy, AddressCommand, Authority, Candidacy, Command, FormatError, Job, MetaState, NodeState, OnFull,
     PolicyCommand, ServiceAddress, ShownToken, Term, Tier, TokenRecord, TrashCommand, format,
@@ -63,16 +65,6 @@ fn every_command() -> Vec<Command> {
     commands
 }
 
-/// The log of these commands: three frames.
-fn log() -> Vec<u8> {
-    let envelopes: Vec<Vec<u8>> = every_command().iter().map(format::encode_command).collect();
-    let mut bytes = format::encode_log_header(CLUSTER);
-    for (first_index, frame) in [(1, &envelopes[..1]), (2, &envelopes[1..20]), (21, &envelopes[20..])] {
-        bytes.extend(format::encode_frame(first_index, frame));
-    }
-    bytes
-}
-
 fn snapshot() -> Vec<u8> {
     let commands = every_command();
     format::encode_snapshot(&state_after(&commands), commands.len() as u64)
@@ -87,21 +79,35 @@ pub fn golden(file: &str, now: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
     std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-fn commands_in(bytes: &[u8]) -> Vec<Command> {
-    let command = |item: LogItem| match item {
-        LogItem::Command { command, .. } => Some(command),
-        _ => None,
-    };
-    inspect_log(bytes).items.into_iter().filter_map(command).collect()
+/// The envelopes in a file of commands. It has frames: a header of 24 bytes with their count, then each behind its length.
+fn envelopes(bytes: &[u8]) -> Vec<&[u8]> {
+    let (mut reader, mut envelopes) = (xsan_types::bytes::Reader::new(bytes), Vec::new());
+    while let Some(header) = reader.take(24) {
+        envelopes.extend((0..header[16]).map(|_| reader.sized().unwrap()));
+    }
+    envelopes
+}
+
+fn assert_envelopes(bytes: &[u8], commands: &[Command]) {
+    let stored = envelopes(bytes);
+    assert_eq!(Vec::from_iter(stored.iter().map(|it| format::decode_command(it, 0).unwrap())), commands);
+    assert!(commands.iter().map(format::encode_command).eq(stored), "commands are encoded differently");
+}
+
+/// Checks that a file holds these commands, byte for byte. It is never made anew; a new command gets a file with only its envelope.
+pub fn assert_commands(file: &str, commands: &[Command]) {
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
+    assert_envelopes(&std::fs::read(path).unwrap(), commands);
+}
+
+/// What `xsan debug meta` shows of the state in a snapshot.
+pub fn inspect_snapshot(bytes: &[u8]) -> GroupSnapshotReport {
+    inspect_group_snapshot(&encode_raft_snapshot(&Machine::new(format::decode_snapshot(bytes).unwrap().0)))
 }
 
 #[test]
-fn a_log_of_version_1_is_read_and_still_written_alike() {
-    let bytes = golden("log-v1.bin", log);
-    assert_eq!(commands_in(&bytes), every_command());
-    let read = format::decode_log(&bytes).unwrap();
-    assert_eq!((read.cluster, read.frames.len(), read.good_bytes), (CLUSTER, 3, bytes.len()));
-    assert!(bytes == log(), "the layout of version 1 has changed: make it version 2");
+fn the_first_commands_are_read_and_still_written_alike() {
+    assert_envelopes(&include_bytes!("../golden/log-v1.bin")[32..], &every_command());
 }
 
 #[test]
@@ -295,13 +301,7 @@ fn a_snapshot_of_version_6_is_read_and_still_written_alike() {
 
 #[test]
 fn commands_about_limits_are_read_and_still_written_alike() {
-    let written = || limit_commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("limit-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, limit_commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("limit-commands-v1.bin", &limit_commands());
 }
 
 fn absence_commands() -> Vec<Command> {
@@ -346,13 +346,7 @@ fn a_snapshot_of_version_7_is_read_and_still_written_alike() {
 
 #[test]
 fn commands_about_absences_are_read_and_still_written_alike() {
-    let written = || absence_commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("absence-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, absence_commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("absence-commands-v1.bin", &absence_commands());
 }
 
 fn redirect_commands() -> Vec<Command> {
@@ -384,13 +378,7 @@ fn a_snapshot_of_version_8_is_read_and_still_written_alike() {
 
 #[test]
 fn commands_about_redirected_moves_are_read_and_still_written_alike() {
-    let written = || redirect_commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("redirect-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, redirect_commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("redirect-commands-v1.bin", &redirect_commands());
 }
 
 fn snapshot_with_snapshots() -> Vec<u8> {
@@ -568,85 +556,44 @@ fn a_snapshot_of_version_17_and_its_commands_are_read_and_still_written_alike() 
 
 #[test]
 fn commands_about_reservations_are_read_and_still_written_alike() {
-    let written = || reservation_commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("reservation-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, reservation_commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("reservation-commands-v1.bin", &reservation_commands());
 }
 
 #[test]
 fn commands_about_homes_are_read_and_still_written_alike() {
     let commands = || home_commands().into_iter().map(Command::Home).collect::<Vec<_>>();
-    let written = || commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("home-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("home-commands-v1.bin", &commands());
 }
 
 #[test]
 fn commands_about_policies_are_read_and_still_written_alike() {
     let commands = || policy_commands().into_iter().map(Command::Policy).collect::<Vec<_>>();
-    let written = || commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("policy-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("policy-commands-v1.bin", &commands());
 }
 
 #[test]
 fn commands_about_buckets_are_read_and_still_written_alike() {
     let commands = || vec![set_tier(), Command::SetTier { pool: PoolId(2), tier: None }];
-    let written = || commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("tier-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("tier-commands-v1.bin", &commands());
 }
 
 #[test]
 fn commands_about_the_trash_are_read_and_still_written_alike() {
     let commands = || trash_commands().into_iter().map(Command::Trash).collect::<Vec<_>>();
-    let written = || commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("trash-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("trash-commands-v1.bin", &commands());
 }
 
 #[test]
 fn commands_about_snapshots_are_read_and_still_written_alike() {
     let commands = || snapshot_commands().into_iter().map(Command::Snapshot).collect::<Vec<_>>();
-    let written = || commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("snapshot-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("snapshot-commands-v1.bin", &commands());
 }
 
 #[test]
 fn changes_of_registers_for_snapshots_are_read_and_still_written_alike() {
     let changes = [RegisterChange::Pin, RegisterChange::Unpin(vec![2, 1 << 40]), roll_back()];
     let commands: Vec<Command> = (1..).zip(changes).map(|(at, wanted)| change(1, at, at.into(), wanted)).collect();
-    let written = || commands.iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("pin-changes-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read = frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap());
-    assert_eq!(read.collect::<Vec<_>>(), commands);
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("pin-changes-v1.bin", &commands);
     assert!(commands.iter().all(|command| command.version() == format::SNAPSHOTS_SINCE), "older hosts stop at them");
 }
 
@@ -675,13 +622,7 @@ fn a_snapshot_is_of_the_oldest_version_that_holds_it() {
 
 #[test]
 fn commands_about_shared_volumes_are_read_and_still_written_alike() {
-    let written = || share_commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("share-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, share_commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("share-commands-v1.bin", &share_commands());
 }
 
 /// Of every release: each has files of its commands.
@@ -691,7 +632,7 @@ fn commands_that_older_hosts_do_not_know_say_so() {
     let files = files.map(|file| file.unwrap().path());
     for path in files.filter(|path| path.to_string_lossy().ends_with("commands-v1.bin")) {
         let bytes = std::fs::read(&path).unwrap();
-        for (_, envelope) in format::frame_at(&bytes, 0).unwrap().envelopes {
+        for envelope in envelopes(&bytes) {
             let command = format::decode_command(envelope, 0).unwrap();
             // Hosts that do not say what they know stop at everything behind `LoseDevice`.
             let is_known = envelope[2] <= 26;
@@ -702,24 +643,12 @@ fn commands_that_older_hosts_do_not_know_say_so() {
 
 #[test]
 fn commands_about_addresses_and_lost_devices_are_read_and_still_written_alike() {
-    let written = || address_and_loss_commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("address-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, address_and_loss_commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("address-commands-v1.bin", &address_and_loss_commands());
 }
 
 #[test]
 fn commands_about_moves_are_read_and_still_written_alike() {
-    let written = || move_commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("move-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, move_commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("move-commands-v1.bin", &move_commands());
 }
 
 #[test]
@@ -741,68 +670,25 @@ fn a_snapshot_of_version_2_is_read_as_one_without_moves() {
 
 #[test]
 fn commands_about_hosts_are_read_and_still_written_alike() {
-    let written = || host_commands().iter().map(format::encode_command).collect::<Vec<_>>();
-    let bytes = golden("host-commands-v1.bin", || format::encode_frame(1, &written()));
-    let frame = format::frame_at(&bytes, 0).unwrap();
-    let read: Vec<Command> =
-        frame.envelopes.iter().map(|(_, envelope)| format::decode_command(envelope, 0).unwrap()).collect();
-    assert_eq!(read, host_commands());
-    assert!(bytes == format::encode_frame(1, &written()), "commands are encoded differently: make a new version");
+    assert_commands("host-commands-v1.bin", &host_commands());
 }
 
 #[test]
-fn a_torn_log_is_read_up_to_the_tear() {
-    let torn = || {
-        let mut bytes = log();
-        bytes.truncate(bytes.len() - 9);
-        bytes
-    };
-    let bytes = golden("log-v1-torn.bin", torn);
-    let read = format::decode_log(&bytes).unwrap();
-    assert_eq!(read.frames.len(), 2);
-    assert!(read.good_bytes < bytes.len());
-    assert_eq!(commands_in(&bytes), every_command()[..20]);
-    let last = inspect_log(&bytes).items.pop().unwrap();
-    assert!(matches!(last, LogItem::Damage { at_end: true, .. }), "{last:?}");
-}
-
-#[test]
-fn a_log_damaged_in_the_middle_is_refused_and_shown_around_the_damage() {
-    let damaged = || {
-        let mut bytes = log();
-        bytes[400] ^= 0x10;
-        bytes
-    };
-    let bytes = golden("log-v1-damaged.bin", damaged);
-    let error = format::decode_log(&bytes).unwrap_err();
-    assert!(
-        matches!(error, FormatError::Damaged { file: "meta.log", offset } if offset > 32 && offset < 400),
-        "{error}"
-    );
-    let shown = commands_in(&bytes);
-    assert_eq!((&shown[..1], &shown[1..]), (&every_command()[..1], &every_command()[20..]));
-    let report = inspect_log(&bytes);
-    assert!(matches!(report.items[1], LogItem::Damage { at_end: false, .. }), "{report}");
-    assert!(report.to_string().contains("DAMAGE"));
-}
-
-#[test]
-fn files_of_a_newer_release_are_refused_by_name_and_version() {
-    let mut bytes = log();
-    bytes[8] = 2;
-    assert!(matches!(format::decode_log(&bytes), Err(FormatError::Version { file: "meta.log", found: 2, newest: 1 })));
+fn what_a_newer_release_wrote_is_refused_with_its_version() {
     let mut bytes = snapshot();
     bytes[8] = 20;
-    let error = format::decode_snapshot(&bytes).unwrap_err();
-    assert!(matches!(error, FormatError::Version { file: "meta.snapshot", found: 20, newest: 19 }));
-    assert!(inspect_snapshot(&bytes).fault.unwrap().contains("version 20"));
-    // A newer command in a log of this version: shown as unreadable, refused when opened.
+    assert!(matches!(format::decode_snapshot(&bytes), Err(FormatError::Version { found: 20, newest: 19, .. })));
     let mut newer = format::encode_command(&create_volume("x"));
     newer[0] = 7;
-    let mut bytes = format::encode_log_header(CLUSTER);
-    bytes.extend(format::encode_frame(1, &[newer]));
-    assert!(matches!(inspect_log(&bytes).items[..], [LogItem::Unreadable { index: 1, .. }]));
-    let wrong = inspect_log(b"not a log at all, but long enough to hold a header");
-    assert!(wrong.header_fault.unwrap().contains("wrong magic"));
-    assert!(inspect_log(&[]).header_fault.is_some() && inspect_log(&[]).items.is_empty());
+    assert!(matches!(format::decode_command(&newer, 0), Err(FormatError::Version { found: 7, .. })));
+}
+
+#[test]
+fn a_flipped_bit_in_a_snapshot_is_an_error_and_never_another_state() {
+    let bytes = snapshot();
+    for at in 0..bytes.len() {
+        let mut damaged = bytes.clone();
+        damaged[at] ^= 1 << (at % 8);
+        assert!(format::decode_snapshot(&damaged).is_err(), "byte {at}");
+    }
 }

@@ -247,8 +247,8 @@ fn the_witness_keeps_its_format_and_its_successor_gets_no_positions() {
     let (mut state, command) = (state_after(&whole_cluster()), Command::AdmitWitness(candidacy("w")));
     state.apply(&token(3)).unwrap();
     let Ok(Outcome::Node(node)) = state.apply(&command) else { panic!("not admitted") };
-    let written = || format::encode_frame(1, &[format::encode_command(&command)]);
-    assert_eq!((command.version(), golden("witness-command-v1.bin", written)), (24, written()));
+    assert_eq!(command.version(), 24);
+    crate::golden::assert_commands("witness-command-v1.bin", std::slice::from_ref(&command));
     let stored = golden("snapshot-witness-v24.bin", || format::encode_snapshot(&state, 20));
     assert!(format::decode_snapshot(&stored).unwrap().0.is_witness(node));
     refuse(&mut state, &Command::AdmitWitness(candidacy("x")), &WitnessError::Exists(name("w")).into());

@@ -1,11 +1,10 @@
-//! Promises of the metadata: registers, state machine, durability, stored formats, who is up.
+//! Promises of the metadata: registers, state machine, stored formats, who is up.
 
 mod batches;
 mod classes;
 mod creation;
 mod detector;
 mod disks;
-mod durability;
 mod encryption;
 mod give_up;
 mod golden;

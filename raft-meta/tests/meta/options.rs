@@ -194,9 +194,5 @@ fn a_snapshot_of_version_19_and_its_commands_are_read_and_still_written_alike() 
     assert!(bytes == written, "the layout of version 19 has changed");
     assert_eq!(format::decode_snapshot(&bytes).unwrap(), (state, 30));
 
-    let written = format::encode_frame(1, &commands.iter().map(format::encode_command).collect::<Vec<_>>());
-    let bytes = golden("option-commands-v1.bin", || written.clone());
-    assert!(bytes == written, "commands are encoded differently");
-    let envelopes = format::frame_at(&bytes, 0).unwrap().envelopes;
-    assert!(envelopes.iter().map(|(_, bytes)| format::decode_command(bytes, 0).unwrap()).eq(commands));
+    crate::golden::assert_commands("option-commands-v1.bin", &commands);
 }

@@ -65,13 +65,8 @@ fn commands() -> Vec<Command> {
 
 #[test]
 fn the_commands_of_version_18_are_read_and_still_written_alike() {
-    let written = || format::encode_frame(1, &commands().iter().map(format::encode_command).collect::<Vec<_>>());
-    let bytes = golden("safeguard-commands-v1.bin", written);
-    let envelopes = format::frame_at(&bytes, 0).unwrap().envelopes;
-    let read: Vec<Command> = envelopes.iter().map(|(_, bytes)| format::decode_command(bytes, 0).unwrap()).collect();
-    assert_eq!(read, commands());
-    assert!(read.iter().all(|command| command.version() == 18));
-    assert!(bytes == written(), "commands are encoded differently: make a new version");
+    crate::golden::assert_commands("safeguard-commands-v1.bin", &commands());
+    assert!(commands().iter().all(|command| command.version() == 18));
 }
 
 #[test]

@@ -121,12 +121,12 @@ fn a_locked_snapshot_is_deleted_by_nobody_before_its_date() {
 
 #[test]
 fn a_deletion_that_is_overtaken_by_a_mapping_is_refused() {
-    use raft_meta::{Attachment, AttachmentChange, ClientId, format};
+    use raft_meta::{Attachment, AttachmentChange, ClientId};
     let mut state = with_snapshot("first");
     state.apply(&Command::RaiseVersion { version: 24 }).unwrap();
     let command = Command::Snapshot(state.delete_snapshot_command(VOLUME, name("first"), 7));
-    let written = || format::encode_frame(1, &[format::encode_command(&command)]);
-    assert_eq!((command.version(), crate::golden::golden("delete-unmapped-v1.bin", written)), (24, written()));
+    assert_eq!(command.version(), 24);
+    crate::golden::assert_commands("delete-unmapped-v1.bin", std::slice::from_ref(&command));
     let root = state.snapshots_of(VOLUME).next().unwrap().0;
     for (mapped, outcome) in [(root, Err(MetaError::SnapshotMapped)), (root + 1, Ok(Outcome::Done))] {
         let client = ClientId { node: None, key: format!("ro/tcp/host@{mapped}#1") };

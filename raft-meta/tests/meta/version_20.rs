@@ -1,9 +1,9 @@
 //! Feature version 20: backup schedules, attachments and incomplete volumes.
 
 use crate::golden::golden;
+use crate::golden::inspect_snapshot;
 use crate::snapshots::pinned;
 use crate::support::{GIB, VOLUME, ask, change, name, state_after, whole_cluster};
-use raft_meta::inspect::inspect_snapshot;
 use raft_meta::{
     Attachment, AttachmentChange, BackupAttempt, BackupCommand, BackupSettings, ClientId, Command, Incomplete,
     IncompleteCommand, MetaError, PinId, Schedule, Snapshot, SnapshotCommand, TrashCommand, format,
@@ -111,9 +111,5 @@ fn a_snapshot_of_version_20_and_its_commands_are_read_and_still_written_alike() 
         ["backup schedule nightly", "attached: qemu", "incomplete (restore)"].iter().all(|text| shown.contains(text))
     );
 
-    let written = format::encode_frame(1, &commands.iter().map(format::encode_command).collect::<Vec<_>>());
-    let bytes = golden("feature-v20-commands-v1.bin", || written.clone());
-    assert!(bytes == written, "commands are encoded differently");
-    let envelopes = format::frame_at(&bytes, 0).unwrap().envelopes;
-    assert!(envelopes.iter().map(|(_, bytes)| format::decode_command(bytes, 0).unwrap()).eq(commands));
+    crate::golden::assert_commands("feature-v20-commands-v1.bin", &commands);
 }

@@ -480,7 +480,7 @@ fn people_are_shown_what_a_log_holds_around_damage() {
     assert!(report.to_string().contains("frame 2") && !report.to_string().contains("frame 1"));
     let snapshot = inspect_group_snapshot(&encode_raft_snapshot(&machine())).to_string();
     assert!(snapshot.contains("entry 10 of term 3") && snapshot.contains("node1 n1 on h1"), "{snapshot}");
-    assert!(inspect_group_snapshot(b"nothing").state.fault.is_some());
+    assert!(inspect_group_snapshot(b"nothing").fault.is_some());
 }
 
 #[test]

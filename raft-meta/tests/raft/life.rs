@@ -229,12 +229,7 @@ impl Life {
                     let mut state = self.world.state();
                     (state.loss, state.repeats, state.late) = (loss, repeats, late);
                 }
-                14 => {
-                    if let Some(group) = self.world.group(at) {
-                        self.world.spawn(async move { drop(group.snapshot().await) });
-                    }
-                }
-                15 | 16 => {
+                14..=16 => {
                     if let (Some((_, leader, _)), Some(group)) = (self.world.leader(), self.world.group(at)) {
                         leader.transfer_lead(group.replica()).await.ok();
                     }

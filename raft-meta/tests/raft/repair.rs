@@ -10,6 +10,8 @@ use xsan_env::file::MemoryDirectory;
 use xsan_env::{Directory, Env};
 
 const LEADER: ReplicaId = ReplicaId(77);
+/// Above the terms that a guarded voter skips to.
+const TERM: u64 = 1 << 40;
 
 async fn open(env: &Env, disk: &MemoryDirectory) -> Result<RaftGroup, FormatError> {
     let group =
@@ -34,7 +36,7 @@ async fn used(env: &Env) -> (MemoryDirectory, ReplicaId) {
 }
 
 async fn heartbeat(env: &Env, group: &RaftGroup, commit: u64) {
-    let body = Body::Agreement(Agreement { term: 9, commit, ..Agreement::new(Kind::Heartbeat) });
+    let body = Body::Agreement(Agreement { term: TERM, commit, ..Agreement::new(Kind::Heartbeat) });
     group.deliver(LEADER, encode(&Message { cluster: CLUSTER, from: LEADER, to: group.replica(), body }));
     env.sleep(Duration::from_millis(50)).await;
 }
@@ -60,13 +62,13 @@ fn damaged_files_are_unchanged_until_a_leader_writes_to_the_new_replica() {
             disk.replace_atomic(file, bytes.clone()).await.unwrap();
             let group = open(&env, &disk).await.unwrap();
             assert!(group.replica() != old && group.condition().damage.is_some(), "damage {number}");
-            assert!(group.snapshot().await.is_err() && group.read_barrier().await.is_err());
+            assert!(group.read_barrier().await.is_err());
             assert_eq!(disk.read(file).await.unwrap().as_ref(), Some(&bytes));
             heartbeat(&env, &group, 0).await;
             assert_eq!(disk.read(&format!("{file}.damaged")).await.unwrap(), Some(bytes));
             group.close().await;
             let again = open(&env, &disk).await.unwrap();
-            assert_eq!((again.replica(), again.status().borrow().term), (group.replica(), 9));
+            assert_eq!((again.replica(), again.status().borrow().term), (group.replica(), TERM));
             again.close().await;
         }
     });

@@ -1,4 +1,4 @@
-//! The shell on one node: making, opening, migrating, full and failing disks, wiped nodes, timers.
+//! The shell on one node: making, opening, full and failing disks, wiped nodes, timers.
 #![allow(clippy::disallowed_methods, reason = "tokio::test makes the runtime of a test")]
 
 use crate::executor::Executor;
@@ -7,15 +7,17 @@ use raft_meta::raft::format::{
 };
 use raft_meta::raft::{LogEntry, Machine, Payload, Role};
 use raft_meta::{
-    Command, Consensus, FormatError, GroupOptions, LOG_FILE, MetaError, MetaState, Options, Outcome, RaftGroup,
-    RaftTransport, ReplicaId, SNAPSHOT_FILE, SingleReplica,
+    Command, Consensus, FormatError, GroupOptions, MetaError, MetaState, Outcome, RaftGroup, RaftTransport,
+    RegisterClient, ReplicaId,
 };
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::file::{FaultAt, MemoryDirectory};
 use xsan_env::{Directory, Env};
-use xsan_types::{ClusterId, NodeId};
+use xsan_types::{
+    ChangeToken, ClusterId, DeviceId, Generation, NodeId, PoolId, RegisterChange, RegisterError, VolumeId,
+};
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 pub const NODE: NodeId = NodeId(1);
@@ -82,53 +84,36 @@ fn a_lone_voter_serves_at_once_keeps_everything_and_sets_no_timer() {
 }
 
 #[test]
-fn what_a_single_replica_left_goes_on_as_a_group_and_not_as_both() {
+fn registers_are_served_in_the_words_of_an_owner() {
     in_a_world(|env| async move {
-        let files: Arc<dyn Directory> = Arc::new(MemoryDirectory::new());
-        let single = SingleReplica::create(&env, Arc::clone(&files), Options::default(), genesis()).await.unwrap();
-        for number in 1..=9 {
-            single.propose(add_node(number)).await.unwrap();
+        let (disk, volume) = (MemoryDirectory::new(), VolumeId(1));
+        let group = create(&env, &disk).await.unwrap();
+        let registers = RegisterClient::new(Arc::new(group.clone()));
+        assert_eq!(registers.read(volume).await, Err(RegisterError::NotFound));
+        let (name, scheme) = ("p".parse().unwrap(), "replica(1)".parse().unwrap());
+        for command in [
+            add_node(1),
+            Command::AddDevice { device: DeviceId(1), node: NODE, capacity: 1 << 30 },
+            Command::SetNodeState { node: NODE, state: raft_meta::NodeState::Up },
+            Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(1), ack: Default::default() },
+            Command::CreateVolume { name: "v".parse().unwrap(), pool: PoolId(1), size: 1 << 20, ack: None },
+        ] {
+            group.propose(command).await.unwrap();
         }
-        let state = single.view();
-        single.close().await;
-        let options = GroupOptions::default();
-        let migrate = || RaftGroup::open_or_migrate(&env, Arc::clone(&files), Arc::new(Nowhere), options, NODE);
-        let group = migrate().await.unwrap();
-        assert_eq!(group.view(), state);
-        assert!(*group.subscribe().borrow() >= 9, "numbers go on");
-        group.propose(add_node(10)).await.unwrap();
-        let (state, replica) = (group.view(), group.replica());
+        let take = |registers: &RegisterClient| {
+            registers.change(volume, Generation(0), 0, ChangeToken(5), RegisterChange::Take)
+        };
+        let taken = take(&registers).await.unwrap();
+        assert_eq!(taken.generation, Generation(1));
+        assert_eq!(take(&registers).await, Ok(taken.clone()));
+        assert_eq!(registers.read(volume).await, Ok(taken.clone()));
+        let stale = registers.change(volume, Generation(0), 0, ChangeToken(6), RegisterChange::Resize(4096)).await;
+        assert!(matches!(stale, Err(RegisterError::NewerOwner { .. })));
         group.close().await;
-        for old in [LOG_FILE, SNAPSHOT_FILE] {
-            assert_eq!(files.read(old).await.unwrap(), None, "an older release would go on with {old}");
-        }
-        let group = migrate().await.unwrap();
-        assert_eq!((group.view(), group.replica()), (state, replica));
+        assert_eq!(take(&registers).await, Err(RegisterError::NoAnswer));
+        let again = RegisterClient::new(Arc::new(open(&env, &disk).await.unwrap()));
+        assert_eq!(take(&again).await, Ok(taken), "a repeat after the restart gets the first answer");
     });
-}
-
-#[test]
-fn a_migration_cut_short_at_any_operation_is_done_by_the_next_one() {
-    for nth in 1..12 {
-        for at in [FaultAt::Before, FaultAt::After] {
-            in_a_world(move |env| async move {
-                let disk = MemoryDirectory::new();
-                let files: Arc<dyn Directory> = Arc::new(disk.clone());
-                let single =
-                    SingleReplica::create(&env, Arc::clone(&files), Options::default(), genesis()).await.unwrap();
-                single.propose(add_node(1)).await.unwrap();
-                let state = single.view();
-                single.close().await;
-                let options = GroupOptions::default();
-                let migrate = || RaftGroup::open_or_migrate(&env, Arc::clone(&files), Arc::new(Nowhere), options, NODE);
-                disk.fail_nth(nth, at, EIO);
-                drop(migrate().await);
-                disk.power_off(nth);
-                disk.heal();
-                assert_eq!(migrate().await.unwrap().view(), state, "operation {nth}, {at:?}");
-            });
-        }
-    }
 }
 
 /// The N-th operation fails, for every N, and then the power: what was answered is there, what was not may be.
@@ -184,6 +169,8 @@ fn a_directory_that_lost_one_of_its_files_is_refused_and_not_made_anew() {
         assert!(matches!(open(&env, &disk).await, Err(FormatError::LogMissing)));
         let empty = MemoryDirectory::new();
         assert!(matches!(open(&env, &empty).await, Err(FormatError::Absent)));
+        empty.replace_atomic("meta.snapshot", Vec::new()).await.unwrap();
+        assert!(matches!(create(&env, &empty).await, Err(FormatError::Exists)), "from before the first release");
     });
 }
 
@@ -225,7 +212,6 @@ fn the_leader_refuses_to_leave_and_to_promote_strangers() {
         assert_eq!(group.status().borrow().configuration.learners, [ReplicaId(9)]);
         // It never answers: the group serves on, with a timer now.
         group.propose(add_node(1)).await.unwrap();
-        group.snapshot().await.unwrap();
     });
 }
 

@@ -46,7 +46,4 @@ impl Consensus for Lagging {
     fn subscribe(&self) -> watch::Receiver<u64> {
         self.heard.clone()
     }
-    fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
-        self.meta.snapshot()
-    }
 }

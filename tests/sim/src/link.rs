@@ -614,8 +614,4 @@ impl Consensus for MetaLink {
     fn subscribe(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
-
-    fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
-        self.call("snapshot", |replica| replica.snapshot())
-    }
 }

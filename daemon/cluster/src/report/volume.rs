@@ -168,11 +168,6 @@ impl Space {
         self.elsewhere_segments > 0 && self.elsewhere_bytes == 0 && !volume.register().pins.is_empty()
     }
 
-    /// Whether the volume should have an owner that reclaims its garbage.
-    pub fn needs_cleaning(&self, _view: &MetaState) -> bool {
-        !self.is_settled
-    }
-
     /// What is stored, known not to be live, and needed by no snapshot.
     pub fn garbage_bytes(&self) -> u64 {
         let stored = self.stored_bytes + self.saved_bytes + self.borrowed_bytes + self.cold_live_bytes;

@@ -80,7 +80,6 @@ pub(super) struct Dispatcher {
     /// Callers by ticket. Bounded by what the core takes.
     waiting: BTreeMap<Ticket, (Moment, Waiter)>,
     next_ticket: Ticket,
-    pub snapshot_answers: Vec<IndexAnswer>,
     pub closing: Option<oneshot::Sender<()>>,
     /// When it last had a leader, or was silent.
     led_at: Moment,
@@ -114,7 +113,6 @@ impl Dispatcher {
             messages,
             waiting: BTreeMap::new(),
             next_ticket: 0,
-            snapshot_answers: Vec::new(),
             closing: None,
             led_at: env.now(),
             has_lapsed: false,
@@ -280,7 +278,6 @@ impl Dispatcher {
 
     /// Waits after a failed write. Without an observer, all callers get `NoAnswer`.
     pub async fn pause(&mut self, duration: Duration) {
-        self.refuse_snapshots();
         self.backlog.clear();
         self.note_running();
         let mut wait = self.env.sleep(duration);
@@ -299,9 +296,7 @@ impl Dispatcher {
             };
             match request {
                 Some(Request::Propose { answer, .. }) => drop(answer.send(Err(MetaError::NoAnswer))),
-                Some(Request::Read { answer } | Request::Snapshot { answer }) => {
-                    drop(answer.send(Err(MetaError::NoAnswer)));
-                }
+                Some(Request::Read { answer }) => drop(answer.send(Err(MetaError::NoAnswer))),
                 Some(Request::Members { answer, .. } | Request::Transfer { answer, .. }) => {
                     drop(answer.send(Err(MembershipError::Busy)));
                 }
@@ -328,12 +323,6 @@ impl Dispatcher {
         let is_unchallenged =
             |replica: &Core| replica.is_leader() && replica.node.raft.term == self.core.node.raft.term;
         self.core.fault().is_none() && self.parked.as_ref().is_some_and(is_unchallenged)
-    }
-
-    pub fn refuse_snapshots(&mut self) {
-        for answer in self.snapshot_answers.drain(..) {
-            answer.send(Err(MetaError::NoAnswer)).ok();
-        }
     }
 
     /// Tells the core what the host has learned from its disks and peers.
@@ -432,7 +421,6 @@ impl Dispatcher {
                 self.waiting.insert(ticket, (self.env.now(), Waiter::Read(answer)));
                 self.core.read(ticket);
             }
-            Request::Snapshot { answer } => self.snapshot_answers.push(answer),
             // A caller that is gone needs no answer; so everywhere below.
             Request::Members { steps, answer } => drop(answer.send(self.core.change_members(&steps))),
             Request::Transfer { to, answer } => drop(answer.send(self.core.transfer_lead(to))),

@@ -118,7 +118,6 @@ impl Shell {
         if let Some(storing) = self.storing.take() {
             storing.await.ok();
         }
-        self.dispatcher.refuse_snapshots();
         let directory = Arc::clone(&self.files.directory);
         let (mut files, stored) =
             files::replacement(directory, draw_replica(&self.dispatcher.env), self.dispatcher.core.cluster);
@@ -155,12 +154,9 @@ impl Shell {
 
     /// Makes a write durable, however long that takes; `false`: the replica has stopped.
     async fn persist(&mut self, write: &Write) -> bool {
-        if matches!(write, Write::Install { .. }) {
-            // A snapshot of our own that is still being written must not end up over the newer one.
-            if let Some(storing) = self.storing.take() {
-                self.dispatcher.wait_for(storing).await.ok();
-            }
-            self.dispatcher.refuse_snapshots();
+        // A snapshot of our own that is still being written must not end up over the newer one.
+        if let Some(storing) = self.storing.take_if(|_| matches!(write, Write::Install { .. })) {
+            self.dispatcher.wait_for(storing).await.ok();
         }
         // The header must get a start count that the core has raised.
         let mut may_append = self.files.header.start == self.dispatcher.replica().start;
@@ -224,12 +220,9 @@ impl Shell {
 
     /// Begins a snapshot when one is due; it is encoded and written beside everything else.
     fn start_snapshot(&mut self) {
-        let asked = !self.dispatcher.snapshot_answers.is_empty() || self.dispatcher.core.wants_snapshot();
-        let due = self.files.bytes() >= self.snapshot_at_bytes;
-        if self.dispatcher.core.fault().is_some() || self.has_given_up || !self.files.exist() {
-            return self.dispatcher.refuse_snapshots();
-        }
-        if self.storing.is_some() || !(asked || due) {
+        let is_due = self.dispatcher.core.wants_snapshot() || self.files.bytes() >= self.snapshot_at_bytes;
+        let can_write = self.dispatcher.core.fault().is_none() && !self.has_given_up && self.files.exist();
+        if !is_due || !can_write || self.storing.is_some() {
             return;
         }
         // If this fails, try again only after as much log again.
@@ -254,35 +247,23 @@ impl Shell {
     /// A snapshot was written, or not: cuts the log.
     async fn stored(&mut self, stored: Option<Stored>) {
         self.storing = None;
-        let Some((machine, bytes, Ok(()))) = stored else {
-            if let Some((_, _, Err(error))) = stored {
-                tracing::warn!(%error, "cannot write a metadata snapshot; the log keeps growing");
-            }
-            return self.dispatcher.refuse_snapshots();
-        };
+        let Some((machine, bytes, result)) = stored else { return };
+        if let Err(error) = result {
+            return tracing::warn!(%error, "cannot write a metadata snapshot; the log keeps growing");
+        }
         self.dispatcher.core.snapshot_stored(&machine, bytes);
         let keep = usize::try_from(self.dispatcher.options.log_bytes_max / 4).unwrap_or(usize::MAX);
         let (header, state, entries) = self.dispatcher.core.shorter_log(keep);
-        loop {
-            match self.dispatcher.wait_for(self.files.replace(&header, &state, &entries)).await {
-                Ok(()) => {
-                    self.note_write(None);
-                    self.dispatcher.resume();
-                    self.dispatcher.core.log_cut(header.base_index);
-                    self.snapshot_at_bytes = self.files.bytes() + self.dispatcher.options.log_bytes_max;
-                    for answer in self.dispatcher.snapshot_answers.drain(..) {
-                        answer.send(Ok(machine.index)).ok();
-                    }
-                    return;
-                }
-                // Which of the two logs is there is not known, and whether it stays: nothing may be appended to either.
-                Err(error) => {
-                    if !self.survive(error).await {
-                        return self.dispatcher.refuse_snapshots();
-                    }
-                }
+        // After an error it is unknown which of the two logs is there, and whether it stays: nothing may be appended to either.
+        while let Err(error) = self.dispatcher.wait_for(self.files.replace(&header, &state, &entries)).await {
+            if !self.survive(error).await {
+                return;
             }
         }
+        self.note_write(None);
+        self.dispatcher.resume();
+        self.dispatcher.core.log_cut(header.base_index);
+        self.snapshot_at_bytes = self.files.bytes() + self.dispatcher.options.log_bytes_max;
     }
 
     async fn end(mut self) {

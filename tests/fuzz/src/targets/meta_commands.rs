@@ -6,6 +6,7 @@
 use crate::{Dice, Outcome, Target, shape_of};
 use raft_meta::{Command, MetaState, format};
 use xsan_types::ClusterId;
+use xsan_types::bytes::Reader;
 
 /// See the module.
 pub const TARGET: Target = Target { name: "meta_commands", sample, run, memory_max: 64 << 20, ..Target::PLAIN };
@@ -14,7 +15,7 @@ pub const TARGET: Target = Target { name: "meta_commands", sample, run, memory_m
 const GROUPS_MAX: u32 = 1 << 12;
 /// Every command is in one of these.
 const GOLDEN: [&[u8]; 7] = [
-    include_bytes!("../../../../raft-meta/tests/golden/log-v1.bin").split_at(format::LOG_HEADER_BYTES).1,
+    include_bytes!("../../../../raft-meta/tests/golden/log-v1.bin").split_at(32).1,
     include_bytes!("../../../../raft-meta/tests/golden/host-commands-v1.bin"),
     include_bytes!("../../../../raft-meta/tests/golden/move-commands-v1.bin"),
     include_bytes!("../../../../raft-meta/tests/golden/address-commands-v1.bin"),
@@ -25,11 +26,14 @@ const GOLDEN: [&[u8]; 7] = [
 
 /// Envelopes of the golden files, in order.
 pub fn golden_commands() -> impl Iterator<Item = &'static [u8]> {
-    let frames = |bytes: &'static [u8]| {
-        let next = move |frame: &format::Frame<'_>| format::frame_at(bytes, frame.offset + frame.bytes);
-        std::iter::successors(format::frame_at(bytes, 0), next)
-    };
-    GOLDEN.into_iter().flat_map(frames).flat_map(|frame| frame.envelopes).map(|(_, envelope)| envelope)
+    let mut envelopes = Vec::new();
+    for mut reader in GOLDEN.map(Reader::new) {
+        // Each frame has a header with the count of its envelopes.
+        while let Some(header) = reader.take(24) {
+            envelopes.extend((0..header[16]).map(|_| reader.sized().expect("golden")));
+        }
+    }
+    envelopes.into_iter()
 }
 
 fn sample(dice: &mut Dice) -> Vec<u8> {

@@ -1,10 +1,9 @@
-//! The snapshot of a single replica of the metadata, of every version. docs/format/meta.md, "Snapshot".
+//! The state of the metadata as a data disk or a survey has it, of every version. docs/format/meta.md, "Snapshot".
 
 use super::meta_commands::{golden_commands, obey};
 use crate::crc::seal;
 use crate::{Outcome, Target};
 use raft_meta::format::{self, SNAPSHOT_HEADER_BYTES};
-use raft_meta::inspect::inspect_snapshot;
 
 /// See the module.
 pub const TARGET: Target =
@@ -29,7 +28,6 @@ fn repair(bytes: &mut Vec<u8>) {
 
 fn run(bytes: &[u8]) -> Outcome {
     let read = format::decode_snapshot(bytes);
-    assert!(!inspect_snapshot(bytes).to_string().is_empty());
     let outcome = Outcome::of(&read);
     if let Ok((mut state, index)) = read {
         let again = format::encode_snapshot(&state, index);

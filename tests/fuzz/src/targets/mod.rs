@@ -16,7 +16,6 @@ pub mod keys;
 pub mod logs;
 pub mod map;
 pub mod meta_commands;
-pub mod meta_log;
 pub mod meta_snapshot;
 pub mod metadata_copy;
 pub mod nbd_client;
@@ -54,7 +53,6 @@ pub const ALL: &[Target] = &[
     raft_log::TARGET,
     raft_snapshot::TARGET,
     meta_commands::TARGET,
-    meta_log::TARGET,
     meta_snapshot::TARGET,
     metadata_copy::TARGET,
     superblock::TARGET,
