@@ -173,8 +173,7 @@ pub(crate) async fn is_damage(directory: &Arc<dyn Directory>, error: &FormatErro
 }
 
 async fn refuse_existing(directory: &Arc<dyn Directory>) -> Result<(), FormatError> {
-    // Builds before the first release kept their metadata in the second file.
-    for name in [RAFT_SNAPSHOT_FILE, "meta.snapshot"] {
+    for name in [RAFT_SNAPSHOT_FILE, super::single::SNAPSHOT_FILE] {
         if directory.read(name).await?.is_some() {
             return Err(FormatError::Exists);
         }

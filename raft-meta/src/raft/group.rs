@@ -168,6 +168,14 @@ impl RaftGroup {
         Ok(Self::start(env, opened, transport, options, None).await)
     }
 
+    /// Converts the files of a single replica on `node`, if there are any, so that [`RaftGroup::open`] finds them.
+    ///
+    /// # Errors
+    /// They are damaged, and were left unchanged.
+    pub async fn convert_single(env: &Env, directory: &dyn Directory, node: NodeId) -> Result<(), FormatError> {
+        super::single::convert(directory, draw_replica(env), node).await
+    }
+
     /// As [`RaftGroup::open`], for a host. The replica repeats every failed write.
     ///
     /// One that is damaged or missing, or that turns out later to have lost entries, is replaced by an empty one of `cluster`

@@ -20,6 +20,7 @@ pub mod machine;
 pub mod message;
 mod observer;
 mod requests;
+mod single;
 mod transfer;
 mod unmet;
 pub mod voters;

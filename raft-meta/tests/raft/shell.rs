@@ -116,6 +116,47 @@ fn registers_are_served_in_the_words_of_an_owner() {
     });
 }
 
+/// A directory with the snapshot of a new cluster, and this log.
+async fn single_replica(log: &[u8]) -> MemoryDirectory {
+    let (disk, cluster) = (MemoryDirectory::new(), ClusterId(u128::from_le_bytes(log[16..32].try_into().unwrap())));
+    let snapshot = raft_meta::format::encode_snapshot(&MetaState::new(cluster, false), 0);
+    disk.replace_atomic("meta.log", log.to_vec()).await.unwrap();
+    disk.replace_atomic("meta.snapshot", snapshot).await.unwrap();
+    disk
+}
+
+#[test]
+fn a_single_replica_becomes_a_group_wherever_its_conversion_was_interrupted() {
+    let (expected, _) = raft_meta::format::decode_snapshot(include_bytes!("../golden/snapshot-v1.bin")).unwrap();
+    for (nth, at) in (1..14).flat_map(|nth| [(nth, FaultAt::Before), (nth, FaultAt::After)]) {
+        let volumes = expected.volumes.clone();
+        in_a_world(move |env| async move {
+            let disk = single_replica(include_bytes!("../golden/log-v1.bin")).await;
+            disk.fail_nth(nth, at, EIO);
+            drop(RaftGroup::convert_single(&env, &disk, NODE).await);
+            disk.power_off(nth);
+            disk.heal();
+            RaftGroup::convert_single(&env, &disk, NODE).await.unwrap();
+            let view = open(&env, &disk).await.unwrap().view();
+            assert!(!volumes.is_empty() && view.volumes.keys().eq(volumes.keys()), "operation {nth}, {at:?}");
+            assert_eq!(disk.read("meta.snapshot").await.unwrap(), None);
+        });
+    }
+}
+
+#[test]
+fn the_log_of_a_single_replica_may_be_torn_at_its_end_but_not_damaged_before() {
+    in_a_world(|env| async move {
+        let torn = single_replica(include_bytes!("../golden/log-v1-torn.bin")).await;
+        RaftGroup::convert_single(&env, &torn, NODE).await.unwrap();
+        assert!(*open(&env, &torn).await.unwrap().subscribe().borrow() >= 20);
+        let damaged = single_replica(include_bytes!("../golden/log-v1-damaged.bin")).await;
+        let refused = RaftGroup::convert_single(&env, &damaged, NODE).await;
+        assert!(matches!(refused, Err(FormatError::Damaged { file: "meta.log", .. })), "{refused:?}");
+        assert!(damaged.read("meta.snapshot").await.unwrap().is_some());
+    });
+}
+
 /// The N-th operation fails, for every N, and then the power: what was answered is there, what was not may be.
 #[test]
 fn no_failing_operation_loses_what_was_answered() {
@@ -170,7 +211,7 @@ fn a_directory_that_lost_one_of_its_files_is_refused_and_not_made_anew() {
         let empty = MemoryDirectory::new();
         assert!(matches!(open(&env, &empty).await, Err(FormatError::Absent)));
         empty.replace_atomic("meta.snapshot", Vec::new()).await.unwrap();
-        assert!(matches!(create(&env, &empty).await, Err(FormatError::Exists)), "from before the first release");
+        assert!(matches!(create(&env, &empty).await, Err(FormatError::Exists)));
     });
 }
 
