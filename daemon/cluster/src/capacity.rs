@@ -15,24 +15,24 @@ pub const NEARFULL_PERCENT: u64 = 85;
 /// This fraction of a pool takes no new data, so that a full pool has garbage to clean for overwrites (docs/design/space.md).
 const HEADROOM_DIVISOR: u64 = 24;
 
-/// Of one pool, as if no other one lay on its devices. Bytes are guests' bytes, without parity and copies, where nothing else is said.
+/// The space of one pool. Unless they are raw, the figures are guest bytes, without redundancy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// Of all its devices.
+    /// The raw capacity of its devices.
     pub raw_bytes: u64,
-    /// Of them what guests' data never fills: their reserve (docs/design/space.md#the-device-reserve), the pool's headroom, and the
+    /// The part of that which guest data never fills: the device reserves (docs/design/space.md#the-device-reserve), the pool's headroom, and the
     /// overhead of its data.
     pub reserved_bytes: u64,
-    /// What finds room in it while it is empty.
+    /// What fits into the empty pool.
     pub usable_bytes: u64,
-    /// What finds room in it, garbage that is cleaned for it included. A device that does not answer counts as empty. Mostly
-    /// others are full before it.
+    /// What still fits, including the garbage that can be cleaned. A device that does not respond counts as empty, because others
+    /// are usually full before it.
     pub free_bytes: u64,
-    /// Garbage may make no room now: devices are offline and copies wait for space for their stand-ins, or devices free nothing.
+    /// Cleaning may free no space now: devices are offline and copies wait for space for their stand-ins, or devices free nothing.
     pub keeps_garbage: bool,
-    /// All its devices answer.
+    /// All its devices respond.
     pub all_answer: bool,
-    /// What its volumes take; `None`: of some nobody knows it.
+    /// What its volumes use; `None` if that is unknown for some of them.
     pub volumes: Option<Space>,
     /// Its needed data against the limit, which is the usable bytes with their overhead.
     pub budget: Budget,
@@ -41,7 +41,7 @@ pub struct Room {
 }
 
 impl Room {
-    /// As far as it is known.
+    /// Computes it from the reports.
     pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
         let mut devices = BTreeMap::new();
         let mut all_answer = true;
@@ -111,7 +111,7 @@ impl Room {
         self.budget.limit_bytes + self.budget.limit_bytes / (HEADROOM_DIVISOR - 1)
     }
 
-    /// What is taken of the usable bytes.
+    /// The used part of the usable bytes.
     #[must_use]
     pub fn taken_bytes(&self) -> u64 {
         self.usable_bytes.saturating_sub(self.free_bytes)
@@ -160,16 +160,16 @@ pub(crate) fn fitting_bytes(pool: &Pool, room: &BTreeMap<DeviceId, u64>) -> u64 
 /// What a pool has in its bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Held {
-    /// Bytes of all segments there…
+    /// The bytes of all segments there.
     pub bytes: u64,
-    /// …and of the live data in them.
+    /// The live data in them.
     pub live_bytes: u64,
-    /// Names of volumes of which nobody knows what they have there.
+    /// The names of the volumes whose cold data is unknown.
     pub unknown: Vec<String>,
 }
 
 impl Held {
-    /// As far as nodes say.
+    /// Computes it from the reports.
     pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
         let mut held = Self::default();
         let own = view.volumes_in(pool.id);
@@ -186,7 +186,7 @@ impl Held {
         held
     }
 
-    /// Whether nothing in the bucket is needed by anybody.
+    /// Whether nothing in the bucket is needed.
     pub fn is_nothing(&self) -> bool {
         self.bytes == 0 && self.unknown.is_empty()
     }

@@ -6,30 +6,25 @@ use crate::redundancy::Known;
 use crate::report::Growth;
 use raft_meta::MetaState;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::PoolId;
 
-/// How long is remembered.
+/// How long samples are kept.
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Between two things that are remembered of a pool. Nothing is said of shorter times.
+/// The interval between samples. Growth over a shorter time is not reported.
 const STEP: Duration = Duration::from_secs(600);
-/// Who has not looked for so long does not lead any more.
+/// A process that has taken no sample for so long is no longer the leader.
 const RECENT: Duration = Duration::from_secs(60);
 
-/// What was taken of pools, and when.
+/// The samples of each pool's usage.
 #[derive(Default)]
 pub struct Growths(Mutex<BTreeMap<PoolId, VecDeque<(Moment, u64)>>>);
 
 impl Growths {
-    fn known(&self) -> MutexGuard<'_, BTreeMap<PoolId, VecDeque<(Moment, u64)>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Takes down how full pools are, as far as all of it is known.
+    /// Samples the pools whose usage is completely known.
     pub fn look(&self, now: Moment, view: &MetaState, known: &Known<'_>) {
-        self.known().retain(|pool, _| view.pools.contains_key(pool));
+        self.0.lock().retain(|pool, _| view.pools.contains_key(pool));
         for pool in view.pools.values() {
             let room = Room::of(view, known, pool);
             if room.all_answer && room.volumes.is_some() {
@@ -40,36 +35,36 @@ impl Growths {
 
     /// Repeats the recent samples, because no report has changed since.
     pub fn repeat(&self, now: Moment) {
-        let last: Vec<_> = self.known().iter().filter_map(|(pool, looks)| Some((*pool, *looks.back()?))).collect();
+        let last: Vec<_> = self.0.lock().iter().filter_map(|(pool, samples)| Some((*pool, *samples.back()?))).collect();
         for (pool, (_, taken)) in last.into_iter().filter(|(_, (at, _))| now.since(*at) < RECENT) {
             self.note(now, pool, taken);
         }
     }
 
     fn note(&self, now: Moment, pool: PoolId, taken: u64) {
-        let mut known = self.known();
-        let looks = known.entry(pool).or_default();
+        let mut known = self.0.lock();
+        let samples = known.entry(pool).or_default();
         // The newest one is replaced until it is far enough from the one before it.
-        if let [.., (before, _), (last, _)] = *looks.make_contiguous()
+        if let [.., (before, _), (last, _)] = *samples.make_contiguous()
             && last.since(before) < STEP
         {
-            looks.pop_back();
+            samples.pop_back();
         }
-        looks.push_back((now, taken));
-        while looks.front().is_some_and(|(at, _)| now.since(*at) > WEEK) {
-            looks.pop_front();
+        samples.push_back((now, taken));
+        while samples.front().is_some_and(|(at, _)| now.since(*at) > WEEK) {
+            samples.pop_front();
         }
     }
 
-    /// Pools that fill, if this process still looks.
+    /// The pools that grow, if this process still takes samples.
     pub fn reported(&self, now: Moment) -> BTreeMap<PoolId, Growth> {
-        let growth = |looks: &VecDeque<(Moment, u64)>| {
-            let ((first, before), (last, taken)) = (looks.front()?, looks.back()?);
+        let growth = |samples: &VecDeque<(Moment, u64)>| {
+            let ((first, before), (last, taken)) = (samples.front()?, samples.back()?);
             let (bytes, time) = (taken.saturating_sub(*before), last.since(*first));
             let counts = bytes > 0 && time >= STEP && now.since(*last) < RECENT;
             counts.then_some(Growth { bytes, seconds: time.as_secs() })
         };
-        self.known().iter().filter_map(|(pool, looks)| Some((*pool, growth(looks)?))).collect()
+        self.0.lock().iter().filter_map(|(pool, samples)| Some((*pool, growth(samples)?))).collect()
     }
 }
 
@@ -88,7 +83,7 @@ mod tests {
     fn looked(until: u64, taken: impl Fn(u64) -> u64) -> Option<Growth> {
         let growths = Growths::default();
         (0..=until).step_by(10).for_each(|second| growths.note(at(second), POOL, taken(second)));
-        assert!(growths.known()[&POOL].len() <= 1010, "memory is bounded");
+        assert!(growths.0.lock()[&POOL].len() <= 1010, "memory is bounded");
         assert_eq!(growths.reported(at(until + 100)), BTreeMap::new(), "it leads no more");
         growths.reported(at(until)).get(&POOL).copied()
     }

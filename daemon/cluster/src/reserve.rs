@@ -21,8 +21,6 @@ const FILL_PERCENT: u64 = 95;
 /// Guests may use this share of what can be rebuilt. The rest takes what they write before they learn of the limit.
 const USABLE_PERCENT: u64 = 98;
 
-/// New data is assumed to take up to its size divided by this in addition, for footers, the index and the headers of shards.
-const OVERHEAD_DIVISOR: u64 = 8;
 /// The recorded free space is replaced when it is wrong by more than its value divided by this.
 const DRIFT_DIVISOR: u64 = 16;
 
@@ -163,14 +161,6 @@ impl Limit {
     pub fn of(view: &MetaState, pool: PoolId) -> Option<Self> {
         // An unreadable record must not block guests. The leader replaces it.
         is_enabled(view, pool).then(|| view.record(None, &pool.0.to_string()).ok().flatten()).flatten()
-    }
-
-    /// How much new data one of `hosts` may admit until the record changes. Together they exceed the free space by at most half of
-    /// the margin. The other half is for writes that the record does not count yet.
-    pub fn allowance(&self, hosts: usize) -> u64 {
-        let margin = self.limit_bytes / USABLE_PERCENT * (100 - USABLE_PERCENT);
-        let share = (self.free_bytes.saturating_add(margin / 2) / hosts.max(1) as u64).min(self.free_bytes);
-        share - share / (OVERHEAD_DIVISOR + 1)
     }
 
     /// `bytes` as a percentage of the limit.

@@ -176,17 +176,6 @@ fn the_record_has_a_fixed_encoding() {
 }
 
 #[test]
-fn all_hosts_together_admit_no_more_than_can_be_rebuilt() {
-    let limit = |free_bytes| Limit { limit_bytes: 980 * GIB, free_bytes, fill_percent: 75 };
-    for (hosts, free) in [1, 3, 100].into_iter().flat_map(|hosts| [1, GIB, 900 * GIB].map(|free| (hosts, free))) {
-        let allowance = limit(free).allowance(hosts);
-        let with_overhead = (allowance + allowance / 16) * hosts as u64;
-        assert!(allowance > 0 && with_overhead <= free + 10 * GIB, "{hosts} hosts, {free} bytes");
-    }
-    assert_eq!([limit(9 * GIB).allowance(0), limit(0).allowance(3)], [8 * GIB, 0]);
-}
-
-#[test]
 fn small_segments_count_with_the_overhead_of_their_shards() {
     let (state, mut usage) = (reserving(), Usage::default());
     let space = Space { live_bytes: GIB, stored_bytes: GIB, stored_segments: 1024, ..Space::default() };
