@@ -76,10 +76,10 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, Error> {
 async fn run(options: Options) -> Result<(), Error> {
     let env = OsRuntime::current();
     let pool = BufPool::new(0, 64 << 20);
-    let mut info = MemoryExport::new(&options.name, options.size, !options.single, pool.clone()).info();
-    info.description = "memory".into();
-    info.read_only = options.read_only;
-    let export: Arc<dyn Export> = Arc::new(MemoryExport::with_info(info, pool.clone()));
+    let export = MemoryExport::new(&options.name, options.size, !options.single, pool.clone());
+    export.info.lock().description = "memory".into();
+    export.info.lock().read_only = options.read_only;
+    let export: Arc<dyn Export> = Arc::new(export);
     let server = Server::new(env.clone(), pool, Arc::new(MemoryExports::new([export])), Limits::default());
     let tls = match &options.tls {
         None => Tls::off(),

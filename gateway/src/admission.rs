@@ -9,9 +9,10 @@
 
 use futures::task::AtomicWaker;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
+use xsan_env::Mutex;
 
 /// Bytes taken in advance by a busy connection, so that small requests rarely come to the shared lock.
 const QUANTUM: u64 = 256 << 10;
@@ -54,18 +55,14 @@ impl Admission {
         Self { whole: Some(Arc::new(self.clone())), ..Self::new(total) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Bytes charged now.
     pub fn used(&self) -> u64 {
-        self.total - self.lock().available
+        self.total - self.state.lock().available
     }
 
     /// Whether a connection waits for bytes.
     pub fn is_contended(&self) -> bool {
-        let has_waiters = !self.lock().queue.is_empty();
+        let has_waiters = !self.state.lock().queue.is_empty();
         has_waiters || self.whole.as_ref().is_some_and(|whole| whole.is_contended())
     }
 
@@ -81,7 +78,7 @@ impl Admission {
             Some(whole) => Some(Box::new(whole.park(bytes)?)),
             None => None,
         };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.parked + bytes <= self.total.saturating_mul(PARKED_BUDGETS)).then(|| {
             state.parked += bytes;
             Parked { admission: self.clone(), bytes, _whole: whole }
@@ -90,7 +87,7 @@ impl Admission {
 
     /// Returns false if it was granted already.
     fn change_need(&self, waiter: &Waiter, need: u64) -> bool {
-        let _state = self.lock();
+        let _state = self.state.lock();
         let waits = !waiter.granted.load(Ordering::Acquire);
         if waits {
             waiter.need.store(need, Ordering::Relaxed);
@@ -100,7 +97,7 @@ impl Admission {
 
     /// Returns bytes (maybe none: after a waiter left the queue) and serves those who wait, in order.
     fn give_back(&self, bytes: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.available += bytes;
         while let Some(front) = state.queue.front() {
             let need = front.need.load(Ordering::Relaxed);
@@ -124,7 +121,7 @@ pub(crate) struct Parked {
 
 impl Drop for Parked {
     fn drop(&mut self) {
-        self.admission.lock().parked -= self.bytes;
+        self.admission.state.lock().parked -= self.bytes;
     }
 }
 
@@ -175,7 +172,7 @@ impl Account {
             return self.poll_own(context, used, need);
         }
         let missing = wanted - self.held;
-        let mut state = self.admission.lock();
+        let mut state = self.admission.state.lock();
         if state.queue.is_empty() {
             for take in [missing + QUANTUM, missing] {
                 if state.available >= take {
@@ -200,14 +197,9 @@ impl Account {
     }
 
     /// Gives back what is not needed for `used` bytes; an idle account keeps nothing. An account that has stopped asking for
-    /// more leaves the queue.
-    pub fn settle(&mut self, used: u64) {
-        self.settle_unless_waiting(used);
-    }
-
-    /// Returns whether it waits. It then keeps what it has been granted of a share, or it would lose its place.
-    fn settle_unless_waiting(&mut self, used: u64) -> bool {
-        let waits_for_whole = self.whole.as_mut().is_some_and(|whole| whole.settle_unless_waiting(used));
+    /// more leaves the queue. Returns whether it waits. It then keeps what it has been granted of a share, or it would lose its place.
+    pub fn settle(&mut self, used: u64) -> bool {
+        let waits_for_whole = self.whole.as_mut().is_some_and(|whole| whole.settle(used));
         if std::mem::take(&mut self.has_waited) && self.waiter.is_some() || waits_for_whole {
             return true;
         }
@@ -223,7 +215,7 @@ impl Account {
 
     fn leave_queue(&mut self) {
         let Some(waiter) = self.waiter.take() else { return };
-        self.admission.lock().queue.retain(|queued| !Arc::ptr_eq(queued, &waiter));
+        self.admission.state.lock().queue.retain(|queued| !Arc::ptr_eq(queued, &waiter));
         let is_granted = waiter.granted.load(Ordering::Acquire);
         self.admission.give_back(if is_granted { waiter.need.load(Ordering::Relaxed) } else { 0 });
     }

@@ -121,7 +121,7 @@ pub struct Connect {
 impl Connect {
     /// Everything modern: extended headers and the allocation map.
     pub fn to(export: &str) -> Self {
-        Self { export: export.to_owned(), style: Style::Extended, status: true, since: None }
+        Self::in_style(export, Style::Extended)
     }
 
     /// As [`Connect::to`] in another style; simple replies have no map.
@@ -130,7 +130,7 @@ impl Connect {
     }
 }
 
-/// Option haggling, option by option.
+/// Option negotiation, option by option.
 #[derive(Debug)]
 pub struct Negotiation<S> {
     io: S,
@@ -149,9 +149,6 @@ struct Contexts {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     /// Takes the greeting and sends these client flags.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn start(mut io: S, flags: u32) -> Result<Self> {
         check(io.read_u64().await? == INIT_MAGIC, "greeting")?;
         check(io.read_u64().await? == OPTION_MAGIC, "newstyle greeting")?;
@@ -177,9 +174,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     }
 
     /// Sends an option and returns its replies; the last one is the final one.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn option(&mut self, code: u32, data: &[u8]) -> Result<Vec<OptionReply>> {
         self.send_option(code, data).await?;
         let mut replies = Vec::new();
@@ -202,24 +196,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     }
 
     /// Sends an option and does not wait.
-    ///
-    /// # Errors
-    /// Those of the connection.
     pub async fn send_option(&mut self, code: u32, data: &[u8]) -> Result<()> {
-        let mut bytes = Vec::with_capacity(16 + data.len());
-        bytes.extend(OPTION_MAGIC.to_be_bytes());
-        bytes.extend(code.to_be_bytes());
-        bytes.extend(u32::try_from(data.len()).unwrap_or(u32::MAX).to_be_bytes());
-        bytes.extend(data);
-        self.io.write_all(&bytes).await?;
+        self.io.write_all(&[&OPTION_MAGIC.to_be_bytes()[..], &code.to_be_bytes(), &sized(data)].concat()).await?;
         self.io.flush().await?;
         Ok(())
     }
 
     /// As [`Negotiation::option`]; an error reply becomes an error.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn must(&mut self, code: u32, data: &[u8]) -> Result<Vec<OptionReply>> {
         let mut replies = self.option(code, data).await?;
         let last = need(replies.pop(), "a final reply")?;
@@ -232,9 +215,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     }
 
     /// Names and descriptions of the exports.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn list(&mut self) -> Result<Vec<(String, String)>> {
         let replies = self.must(option::LIST, &[]).await?;
         let parse = |reply: &OptionReply| {
@@ -246,9 +226,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     }
 
     /// Asks for a style.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn set_style(&mut self, style: Style) -> Result<()> {
         match style {
             Style::Simple => {}
@@ -260,9 +237,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     }
 
     /// Asks for metadata contexts (or lists them); returns ids and names.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn meta(&mut self, code: u32, export: &str, queries: &[&str]) -> Result<Vec<(u32, String)>> {
         let replies = self.must(code, &meta_data(export, queries)).await?;
         let parse = |reply: &OptionReply| {
@@ -270,9 +244,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
             let id = reader.u32()?;
             Some((id, String::from_utf8(reader.0.to_vec()).ok()?))
         };
-        let contexts: Result<Vec<_>> =
-            replies.iter().map(|reply| need(parse(reply), "layout of a metadata context")).collect();
-        let contexts = contexts?;
+        let contexts: Vec<_> = need(replies.iter().map(parse).collect(), "layout of a metadata context")?;
         if code == option::SET_META_CONTEXT {
             let id = |begin| contexts.iter().find(|(_, name)| name.starts_with(begin)).map(|(id, _)| *id);
             self.contexts = Contexts { allocation: id(CONTEXT_ALLOCATION), changes: id(CONTEXT_CHANGES) };
@@ -281,9 +253,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     }
 
     /// Describes an export, with every item asked for.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn info(&mut self, code: u32, export: &str) -> Result<Description> {
         self.describe(code, export, &[info::NAME, info::DESCRIPTION, info::BLOCK_SIZE]).await
     }
@@ -301,9 +270,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     }
 
     /// Starts the transmission with GO. As befits a tool, it asks for an error if data stays offline; other clients wait.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn go(mut self, export: &str) -> Result<Client<S>> {
         let items = [info::NAME, info::DESCRIPTION, info::BLOCK_SIZE, info::TIME_LIMIT];
         let description = self.describe(option::GO, export, &items).await?;
@@ -327,26 +293,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     }
 }
 
+/// The bytes, with their length in front.
+fn sized(bytes: &[u8]) -> Vec<u8> {
+    [&u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes(), bytes].concat()
+}
+
 /// Data of INFO and GO.
 pub fn info_data(export: &str, items: &[u16]) -> Vec<u8> {
-    let mut data = Vec::new();
-    data.extend(u32::try_from(export.len()).unwrap_or(u32::MAX).to_be_bytes());
-    data.extend(export.as_bytes());
+    let mut data = sized(export.as_bytes());
     data.extend(u16::try_from(items.len()).unwrap_or(u16::MAX).to_be_bytes());
-    items.iter().for_each(|item| data.extend(item.to_be_bytes()));
+    data.extend(items.iter().flat_map(|item| item.to_be_bytes()));
     data
 }
 
 /// Data of LIST_META_CONTEXT and SET_META_CONTEXT.
 pub fn meta_data(export: &str, queries: &[&str]) -> Vec<u8> {
-    let mut data = Vec::new();
-    let string = |text: &str, data: &mut Vec<u8>| {
-        data.extend(u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes());
-        data.extend(text.as_bytes());
-    };
-    string(export, &mut data);
+    let mut data = sized(export.as_bytes());
     data.extend(u32::try_from(queries.len()).unwrap_or(u32::MAX).to_be_bytes());
-    queries.iter().for_each(|query| string(query, &mut data));
+    data.extend(queries.iter().flat_map(|query| sized(query.as_bytes())));
     data
 }
 
@@ -436,9 +400,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Handshake in one go.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn connect(io: S, how: &Connect) -> Result<Self> {
         let flags = u32::from(handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES);
         let mut negotiation = Negotiation::start(io, flags).await?;
@@ -478,9 +439,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Sends a request and returns its cookie; the answer comes with [`Client::wait`].
-    ///
-    /// # Errors
-    /// Those of the connection.
     pub async fn send(&mut self, request: Request<'_>) -> Result<u64> {
         let cookie = self.next_cookie();
         self.cookie = cookie;
@@ -518,9 +476,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Waits for the next complete answer, whichever it is.
-    ///
-    /// # Errors
-    /// As [`Client::wait`].
     pub async fn wait_any(&mut self) -> Result<(u64, Reply)> {
         loop {
             if let Some(found) = self.done.pop_first() {
@@ -531,9 +486,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Sends and waits.
-    ///
-    /// # Errors
-    /// As [`Client::wait`].
     pub async fn call(&mut self, request: Request<'_>) -> Result<Reply> {
         let cookie = self.send(request).await?;
         self.wait(cookie).await
@@ -544,17 +496,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Reads.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn read(&mut self, offset: u64, length: u64) -> Result<Vec<u8>> {
         Ok(self.succeed(Request { command: command::READ, offset, length, ..Request::default() }).await?.data)
     }
 
     /// Writes; `flags`: [`command_flag::FUA`] or none.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn write(&mut self, offset: u64, payload: &[u8], flags: u16) -> Result<()> {
         let request = self.write_request(offset, payload, flags);
         self.succeed(request).await.map(drop)
@@ -567,42 +513,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Any command without payload: FLUSH, TRIM, CACHE, WRITE_ZEROES.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn command(&mut self, command: u16, offset: u64, length: u64, flags: u16) -> Result<()> {
         self.succeed(Request { command, flags, offset, length, payload: &[] }).await.map(drop)
     }
 
     /// Makes what was written stable.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn flush(&mut self) -> Result<()> {
         self.command(command::FLUSH, 0, 0, 0).await
     }
 
     /// The allocation map: runs of length and state.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn block_status(&mut self, offset: u64, length: u64, flags: u16) -> Result<Vec<(u64, u64)>> {
         let request = Request { command: command::BLOCK_STATUS, flags, offset, length, payload: &[] };
         Ok(self.succeed(request).await?.extents)
     }
 
     /// What the server tells of a range: its allocation, and what has changed if that was asked for.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn maps(&mut self, offset: u64, length: u64) -> Result<Reply> {
         self.succeed(Request { command: command::BLOCK_STATUS, flags: 0, offset, length, payload: &[] }).await
     }
 
     /// Says goodbye and waits until the server has closed.
-    ///
-    /// # Errors
-    /// [`ClientError`].
     pub async fn disconnect(mut self) -> Result<()> {
         self.send(Request { command: command::DISC, ..Request::default() }).await?;
         check(self.io.read(&mut [0; 1]).await? == 0, "nothing but the end after a disconnect")
@@ -708,9 +639,7 @@ impl Pending {
     fn map(&mut self, payload: &[u8], extended: bool, contexts: Contexts) -> Result<()> {
         check(self.command == command::BLOCK_STATUS, "a map answers block status")?;
         let mut reader = Reader(payload);
-        let id = reader.u32();
-        check(id.is_some(), "id of the context")?;
-        let extents = match id {
+        let extents = match Some(need(reader.u32(), "id of the context")?) {
             id if id == contexts.allocation => &mut self.reply.extents,
             id if id == contexts.changes => &mut self.reply.changes,
             _ => return check(false, "id of the context"),

@@ -16,9 +16,6 @@ pub enum ExportError {
     /// ENOSPC: no room left in the pool, or a write beyond the end of the volume.
     #[error("no space left")]
     NoSpace,
-    /// ENOTSUP: a fast zero that would not be fast; nothing was changed.
-    #[error("not supported")]
-    NotSupported,
     /// EPERM: a write to a read-only export.
     #[error("read-only export")]
     ReadOnly,
@@ -38,6 +35,17 @@ pub enum ExportError {
     #[error("the data is offline")]
     Unavailable,
 }
+
+/// The result of an operation on an export.
+pub type Outcome<T> = BoxFuture<'static, Result<T, ExportError>>;
+
+/// The outcome of an operation that is complete already.
+pub fn ready<T: Send + 'static>(result: Result<T, ExportError>) -> Outcome<T> {
+    Box::pin(std::future::ready(result))
+}
+
+/// The answer to a client that opens an export.
+pub type Opened = Result<Arc<dyn Export>, OpenError>;
 
 /// Size, limits and capabilities of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +77,16 @@ pub enum ReadPiece {
     Data(Buf),
     /// So many zero bytes that are not stored.
     Hole(u64),
+}
+
+impl ReadPiece {
+    /// Its length.
+    pub(crate) fn bytes(&self) -> u64 {
+        match self {
+            Self::Data(data) => data.len() as u64,
+            Self::Hole(bytes) => *bytes,
+        }
+    }
 }
 
 /// A run of the allocation map.
@@ -104,6 +122,7 @@ pub struct Base {
 ///
 /// Offsets and lengths are bytes, already checked by the gateway to lie inside the size (as of [`Export::info`]) and to
 /// be multiples of `block_min`. `fua`: the change is on stable media on every journal member when the future completes.
+/// A read-only export need not implement `write`, `trim` and `zero`.
 pub trait Export: Send + Sync + 'static {
     /// Identity of what is served, in this process: it stays the same under every name the export gets, and no other
     /// export ever has it. Clients are counted, cut and kept apart by it (P12); names are for finding and for people.
@@ -132,43 +151,38 @@ pub trait Export: Send + Sync + 'static {
         None
     }
     /// Precedes the first change of a connection. When it completes, this process serves the export.
-    fn prepare_change(&self) -> BoxFuture<'static, Result<(), ExportError>> {
-        Box::pin(std::future::ready(Ok(())))
+    fn prepare_change(&self) -> Outcome<()> {
+        ready(Ok(()))
     }
     /// Current description; cheap. The size grows on resize (clients learn it at their next connection).
     fn info(&self) -> ExportInfo;
     /// Reads `length` bytes. The future is dropped if the connection ends first.
-    fn read(&self, offset: u64, length: u32) -> BoxFuture<'static, Result<Vec<ReadPiece>, ExportError>>;
+    fn read(&self, offset: u64, length: u32) -> Outcome<Vec<ReadPiece>>;
     /// Writes `data`. Zero copy when its memory is aligned to 4096.
-    fn write(&self, offset: u64, data: Buf, fua: bool) -> BoxFuture<'static, Result<(), ExportError>>;
+    fn write(&self, _offset: u64, _data: Buf, _fua: bool) -> Outcome<()> {
+        ready(Err(ExportError::ReadOnly))
+    }
     /// Completes when everything acknowledged before the call, over any connection, is on stable media.
-    fn flush(&self) -> BoxFuture<'static, Result<(), ExportError>>;
+    fn flush(&self) -> Outcome<()>;
     /// Discards; may round inward to whole blocks. Cheap for any length.
-    fn trim(&self, offset: u64, length: u64, fua: bool) -> BoxFuture<'static, Result<(), ExportError>>;
+    fn trim(&self, _offset: u64, _length: u64, _fua: bool) -> Outcome<()> {
+        ready(Err(ExportError::ReadOnly))
+    }
     /// Makes the range read as zeroes exactly. Cheap for any length. `no_hole`: the client wants space kept for it (a
     /// log allocates at write, so the wish is noted and nothing else).
-    fn zero(&self, offset: u64, length: u64, fua: bool, no_hole: bool) -> BoxFuture<'static, Result<(), ExportError>>;
+    fn zero(&self, _offset: u64, _length: u64, _fua: bool, _no_hole: bool) -> Outcome<()> {
+        ready(Err(ExportError::ReadOnly))
+    }
     /// Allocation map from `offset` for at most `length` bytes, at most `extents_max` runs (>= 1), in order, without
     /// gaps; may stop early.
-    fn status(
-        &self,
-        offset: u64,
-        length: u64,
-        extents_max: usize,
-    ) -> BoxFuture<'static, Result<Vec<StatusExtent>, ExportError>>;
+    fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>>;
     /// The state that is number `other` of [`ExportInfo::others`].
     fn base(&self, _other: usize) -> Option<Base> {
         None
     }
     /// What differs from the state that is number `other` of [`ExportInfo::others`]; otherwise as [`Export::status`].
-    fn changes(
-        &self,
-        _other: usize,
-        _offset: u64,
-        _length: u64,
-        _extents_max: usize,
-    ) -> BoxFuture<'static, Result<Vec<ChangedExtent>, ExportError>> {
-        Box::pin(std::future::ready(Err(ExportError::Invalid)))
+    fn changes(&self, _other: usize, _offset: u64, _length: u64, _extents_max: usize) -> Outcome<Vec<ChangedExtent>> {
+        ready(Err(ExportError::Invalid))
     }
 }
 
@@ -205,13 +219,9 @@ pub trait Exports: Send + Sync + 'static {
     /// Looks an export up without serving it (NBD_OPT_INFO); `None` if there is none of that name.
     fn info(&self, name: &str, transport: Transport) -> BoxFuture<'static, Option<ExportInfo>>;
     /// Opens an export for serving: attaches the volume if it is not attached yet. Several opens share one volume.
-    fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>>;
+    fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Opened>;
     /// As [`Exports::open`], for a client that may not write. The gateway refuses its changes.
-    fn open_read_only(
-        &self,
-        name: &str,
-        transport: Transport,
-    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+    fn open_read_only(&self, name: &str, transport: Transport) -> BoxFuture<'static, Opened> {
         self.open(name, transport)
     }
 }

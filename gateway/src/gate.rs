@@ -1,11 +1,11 @@
 //! Access control: what a connection may see and open (docs/design/security.md#grants). The composition root provides the rules.
 
-use crate::export::{Base, ChangedExtent, Export, ExportError, ExportInfo, OpenError, ReadPiece, StatusExtent};
+use crate::export::OpenError;
 use rustls::ServerConfig;
 use std::net::IpAddr;
 use std::sync::Arc;
+use xsan_env::Stream;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, Env, Stream};
 
 /// A client that appends this to the name of an export gives up its permission to write.
 pub const READ_ONLY_SUFFIX: &str = "#read-only";
@@ -90,76 +90,6 @@ pub trait Pass: Send + Sync + 'static {
     fn permission(&self, name: &str) -> Option<Permission>;
     /// Checks that the export with this name may be opened now.
     fn check_open<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), OpenError>>;
-    /// The permission for the open export with this [key](Export::key).
+    /// The permission for the open export with this [key](crate::Export::key).
     fn permission_by_key(&self, key: &str) -> Option<Permission>;
-}
-
-impl Permission {
-    pub(crate) fn limit_info(self, info: ExportInfo) -> ExportInfo {
-        ExportInfo { read_only: info.read_only || self == Self::ReadOnly, ..info }
-    }
-
-    pub(crate) fn limit(self, export: Arc<dyn Export>) -> Arc<dyn Export> {
-        match self {
-            Self::ReadOnly => Arc::new(ReadOnly(export)),
-            Self::ReadWrite => export,
-        }
-    }
-}
-
-struct ReadOnly(Arc<dyn Export>);
-
-type Outcome<T> = BoxFuture<'static, Result<T, ExportError>>;
-
-fn refuse() -> Outcome<()> {
-    Box::pin(std::future::ready(Err(ExportError::ReadOnly)))
-}
-
-impl Export for ReadOnly {
-    fn key(&self) -> String {
-        self.0.key()
-    }
-    fn worker(&self) -> Option<Env> {
-        self.0.worker()
-    }
-    fn client_left(&self) {
-        self.0.client_left();
-    }
-    fn reads_may_stall(&self) -> bool {
-        self.0.reads_may_stall()
-    }
-
-    fn writes_may_stall(&self) -> bool {
-        self.0.writes_may_stall()
-    }
-    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
-        self.0.turn(bytes)
-    }
-    fn info(&self) -> ExportInfo {
-        Permission::ReadOnly.limit_info(self.0.info())
-    }
-    fn read(&self, offset: u64, length: u32) -> Outcome<Vec<ReadPiece>> {
-        self.0.read(offset, length)
-    }
-    fn write(&self, _: u64, _: Buf, _: bool) -> Outcome<()> {
-        refuse()
-    }
-    fn flush(&self) -> Outcome<()> {
-        self.0.flush()
-    }
-    fn trim(&self, _: u64, _: u64, _: bool) -> Outcome<()> {
-        refuse()
-    }
-    fn zero(&self, _: u64, _: u64, _: bool, _: bool) -> Outcome<()> {
-        refuse()
-    }
-    fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {
-        self.0.status(offset, length, extents_max)
-    }
-    fn base(&self, other: usize) -> Option<Base> {
-        self.0.base(other)
-    }
-    fn changes(&self, other: usize, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<ChangedExtent>> {
-        self.0.changes(other, offset, length, extents_max)
-    }
 }

@@ -1,26 +1,18 @@
-//! Exports in memory: what the protocol costs when the volume costs nothing; the other end of the gateway's tests.
+//! Exports in memory, for tests of the gateway and for measuring the cost of its protocols.
 //!
-//! Sparse: chunks of 64 KiB come into being when they are written. Operations are complete when the call returns.
+//! They are sparse, and their operations are complete when the call returns.
 
-use crate::export::{Export, ExportError, ExportInfo, Exports, OpenError, ReadPiece, StatusExtent, Transport};
+use crate::export::{Export, ExportInfo, Exports, OpenError, Opened, Outcome, ReadPiece, StatusExtent, Transport};
 use std::collections::BTreeMap;
 use std::future::ready;
+use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, BufMut, BufPool};
+use xsan_env::{Buf, BufPool, Mutex, RwLock};
 
-const CHUNK: u64 = 64 << 10;
 /// Granularity of holes.
 const BLOCK: u64 = 4096;
-/// Chunks are spread over so many locks.
-const SHARDS: usize = 64;
-
-/// 64 KiB with a bit per 4 KiB block that holds data; the bytes of other blocks are undefined.
-struct Chunk {
-    bytes: BufMut,
-    present: u16,
-}
 
 /// Calls counted by a [`MemoryExport`].
 #[derive(Debug, Default)]
@@ -35,40 +27,24 @@ pub struct Counters {
 pub struct MemoryExport {
     /// The name it was made with.
     key: String,
-    info: Mutex<ExportInfo>,
+    /// Its description, which a test may change.
+    pub info: Mutex<ExportInfo>,
     pool: BufPool,
-    shards: Vec<Mutex<BTreeMap<u64, Chunk>>>,
+    /// The blocks that hold data, by number.
+    blocks: RwLock<BTreeMap<u64, Buf>>,
     /// What was called.
     pub counters: Counters,
 }
 
-/// Part of a chunk: its number, first byte and length.
-struct Span {
-    chunk: u64,
-    from: usize,
-    bytes: usize,
+/// The numbers of the blocks that a range of bytes touches.
+fn touched(bytes: &Range<u64>) -> Range<u64> {
+    bytes.start / BLOCK..bytes.end.div_ceil(BLOCK)
 }
 
-/// Cuts a range at the borders of units.
-fn spans(offset: u64, length: u64, unit: u64) -> impl Iterator<Item = Span> {
-    let end = offset + length;
-    let mut at = offset;
-    std::iter::from_fn(move || {
-        let left = end.checked_sub(at).filter(|&left| left > 0)?;
-        let from = at % unit;
-        let bytes = left.min(unit - from);
-        let span = Span {
-            chunk: at / unit,
-            from: usize::try_from(from).unwrap_or(0),
-            bytes: usize::try_from(bytes).unwrap_or(0),
-        };
-        at += bytes;
-        Some(span)
-    })
-}
-
-fn bit(block: u64) -> u16 {
-    1 << (block % 16)
+/// The part of a block that lies in a range of bytes.
+fn part(number: u64, bytes: &Range<u64>) -> Range<usize> {
+    let within = |offset: u64| offset.saturating_sub(number * BLOCK).min(BLOCK) as usize;
+    within(bytes.start)..within(bytes.end)
 }
 
 impl MemoryExport {
@@ -79,181 +55,42 @@ impl MemoryExport {
             description: String::new(),
             size,
             block_min: 512,
-            block_preferred: 4096,
+            block_preferred: BLOCK as u32,
             payload_max: 32 << 20,
             read_only: false,
             multi_conn,
             others: Arc::default(),
         };
-        Self::with_info(info, pool)
+        let (blocks, counters) = Default::default();
+        Self { key: name.to_owned(), info: Mutex::new(info), pool, blocks, counters }
     }
 
-    /// An empty volume with the given looks.
-    #[must_use]
-    pub fn with_info(info: ExportInfo, pool: BufPool) -> Self {
-        let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
-        Self { key: info.name.clone(), info: Mutex::new(info), pool, shards, counters: Counters::default() }
-    }
-
-    /// Changes the size; what lies behind a smaller one is kept but out of reach.
-    pub fn resize(&self, size: u64) {
-        self.info.lock().unwrap_or_else(PoisonError::into_inner).size = size;
-    }
-
-    /// Changes the name; the key stays the name it was made with.
-    pub fn rename(&self, name: &str) {
-        name.clone_into(&mut self.info.lock().unwrap_or_else(PoisonError::into_inner).name);
-    }
-
-    fn shard(&self, chunk: u64) -> MutexGuard<'_, BTreeMap<u64, Chunk>> {
-        let index = usize::try_from(chunk).unwrap_or(0) % SHARDS;
-        self.shards[index].lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn note_fua(&self, fua: bool) {
-        self.counters.fua.fetch_add(u64::from(fua), Ordering::Relaxed);
-    }
-
-    fn read_now(&self, offset: u64, length: u32) -> Vec<ReadPiece> {
-        let mut pieces = Vec::with_capacity(1);
-        for span in spans(offset, u64::from(length), CHUNK) {
-            self.read_span(&span, &mut pieces);
+    /// A copy of a block, in which `part` is replaced by `data`.
+    fn merged(&self, old: Option<&Buf>, part: Range<usize>, data: &[u8]) -> Buf {
+        let mut block = self.pool.get(BLOCK as usize);
+        if part.len() < block.len() {
+            block.copy_from_slice(old.map_or(&[0; BLOCK as usize], |old| old));
         }
+        block[part].copy_from_slice(data);
+        block.freeze()
+    }
+
+    /// The data and the holes of a range, in order.
+    fn pieces(&self, bytes: Range<u64>) -> Vec<ReadPiece> {
+        let (mut pieces, mut at) = (Vec::new(), bytes.start);
+        for (&number, block) in self.blocks.read().range(touched(&bytes)) {
+            let (start, part) = (at.max(number * BLOCK), part(number, &bytes));
+            pieces.extend((at < start).then(|| ReadPiece::Hole(start - at)));
+            at = start + part.len() as u64;
+            pieces.push(ReadPiece::Data(block.slice(part)));
+        }
+        pieces.extend((at < bytes.end).then(|| ReadPiece::Hole(bytes.end - at)));
         pieces
     }
 
-    fn read_span(&self, span: &Span, pieces: &mut Vec<ReadPiece>) {
-        let shard = self.shard(span.chunk);
-        let Some(chunk) = shard.get(&span.chunk) else {
-            pieces.push(ReadPiece::Hole(span.bytes as u64));
-            return;
-        };
-        // Runs of blocks of one kind.
-        let mut at = span.from;
-        let end = span.from + span.bytes;
-        while at < end {
-            let is_data = |at: usize| chunk.present & bit(at as u64 / BLOCK) != 0;
-            let data = is_data(at);
-            let mut to = at;
-            while to < end && is_data(to) == data {
-                to = end.min((to / BLOCK as usize + 1) * BLOCK as usize);
-            }
-            pieces.push(match data {
-                true => ReadPiece::Data(self.pool.copy_of(&chunk.bytes[at..to])),
-                false => ReadPiece::Hole((to - at) as u64),
-            });
-            at = to;
-        }
-    }
-
-    fn write_now(&self, offset: u64, data: &[u8]) {
-        let mut rest = data;
-        for span in spans(offset, data.len() as u64, CHUNK) {
-            let (part, tail) = rest.split_at(span.bytes);
-            rest = tail;
-            let mut shard = self.shard(span.chunk);
-            let chunk =
-                shard.entry(span.chunk).or_insert_with(|| Chunk { bytes: self.pool.get(CHUNK as usize), present: 0 });
-            let touched = spans(span.from as u64, span.bytes as u64, BLOCK);
-            for block in touched.filter(|block| chunk.present & bit(block.chunk) == 0) {
-                if block.bytes < BLOCK as usize {
-                    let start = block.chunk as usize * BLOCK as usize;
-                    chunk.bytes[start..start + BLOCK as usize].fill(0);
-                }
-            }
-            for block in spans(span.from as u64, span.bytes as u64, BLOCK) {
-                chunk.present |= bit(block.chunk);
-            }
-            chunk.bytes[span.from..span.from + span.bytes].copy_from_slice(part);
-        }
-    }
-
-    /// Drops whole blocks; `exact`: cut blocks are overwritten with zeroes, else they are left.
-    fn erase(&self, offset: u64, length: u64, exact: bool) {
-        let (first, end) = (offset.div_ceil(BLOCK) * BLOCK, (offset + length) / BLOCK * BLOCK);
-        if exact {
-            let cut = if first > end { (offset, offset + length) } else { (offset, first) };
-            self.zero_stored(cut.0, cut.1 - cut.0);
-            if first <= end {
-                self.zero_stored(end, offset + length - end);
-            }
-        }
-        if first >= end {
-            return;
-        }
-        for shard in &self.shards {
-            let mut shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
-            let numbers: Vec<u64> =
-                shard.range(first / CHUNK..end.div_ceil(CHUNK)).map(|(&number, _)| number).collect();
-            for number in numbers {
-                let (from, to) = (first.max(number * CHUNK), end.min((number + 1) * CHUNK));
-                let gone = (from / BLOCK..to / BLOCK).fold(0, |mask, block| mask | bit(block));
-                if let Some(chunk) = shard.get_mut(&number) {
-                    chunk.present &= !gone;
-                    if chunk.present == 0 {
-                        shard.remove(&number);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Zeroes the bytes of a range inside one block if they are stored.
-    fn zero_stored(&self, offset: u64, length: u64) {
-        for span in spans(offset, length, CHUNK) {
-            if let Some(chunk) = self.shard(span.chunk).get_mut(&span.chunk) {
-                for block in spans(span.from as u64, span.bytes as u64, BLOCK) {
-                    if chunk.present & bit(block.chunk) != 0 {
-                        let start = block.chunk as usize * BLOCK as usize + block.from;
-                        chunk.bytes[start..start + block.bytes].fill(0);
-                    }
-                }
-            }
-        }
-    }
-
-    fn status_now(&self, offset: u64, length: u64, extents_max: usize) -> Vec<StatusExtent> {
-        let mut extents: Vec<StatusExtent> = Vec::new();
-        let mut push = |length: u64, hole: bool| {
-            let full = extents.len() == extents_max;
-            match extents.last_mut() {
-                Some(last) if last.hole == hole => last.length += length,
-                _ if full => return false,
-                _ => extents.push(StatusExtent { length, hole, zero: hole }),
-            }
-            true
-        };
-        let end = offset + length;
-        let mut at = offset;
-        while at < end {
-            let number = at / CHUNK;
-            let present = self.shard(number).get(&number).map(|chunk| chunk.present);
-            let (to, more) = match present {
-                // Nothing here: on to the next chunk that exists, so that a hole of any size costs little.
-                None => {
-                    let to = self.next_chunk(number).map_or(end, |next| end.min(next * CHUNK));
-                    (to, push(to - at, true))
-                }
-                Some(present) => {
-                    let to = end.min((at / BLOCK + 1) * BLOCK);
-                    (to, push(to - at, present & bit(at / BLOCK) == 0))
-                }
-            };
-            if !more {
-                break;
-            }
-            at = to;
-        }
-        extents
-    }
-
-    /// Number of the first stored chunk behind `number`.
-    fn next_chunk(&self, number: u64) -> Option<u64> {
-        let first_of = |shard: &Mutex<BTreeMap<u64, Chunk>>| {
-            let shard = shard.lock().unwrap_or_else(PoisonError::into_inner);
-            shard.range(number + 1..).next().map(|(&next, _)| next)
-        };
-        self.shards.iter().filter_map(first_of).min()
+    fn changed(&self, fua: bool) -> Outcome<()> {
+        self.counters.fua.fetch_add(u64::from(fua), Ordering::Relaxed);
+        Box::pin(ready(Ok(())))
     }
 }
 
@@ -263,43 +100,54 @@ impl Export for MemoryExport {
     }
 
     fn info(&self) -> ExportInfo {
-        self.info.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.info.lock().clone()
     }
 
-    fn read(&self, offset: u64, length: u32) -> BoxFuture<'static, Result<Vec<ReadPiece>, ExportError>> {
-        Box::pin(ready(Ok(self.read_now(offset, length))))
+    fn read(&self, offset: u64, length: u32) -> Outcome<Vec<ReadPiece>> {
+        Box::pin(ready(Ok(self.pieces(offset..offset + u64::from(length)))))
     }
 
-    fn write(&self, offset: u64, data: Buf, fua: bool) -> BoxFuture<'static, Result<(), ExportError>> {
-        self.note_fua(fua);
-        self.write_now(offset, &data);
-        Box::pin(ready(Ok(())))
+    fn write(&self, offset: u64, data: Buf, fua: bool) -> Outcome<()> {
+        let (bytes, mut rest, mut blocks) = (offset..offset + data.len() as u64, &data[..], self.blocks.write());
+        for number in touched(&bytes) {
+            let part = part(number, &bytes);
+            let (now, later) = rest.split_at(part.len());
+            let block = self.merged(blocks.get(&number), part, now);
+            blocks.insert(number, block);
+            rest = later;
+        }
+        self.changed(fua)
     }
 
-    fn flush(&self) -> BoxFuture<'static, Result<(), ExportError>> {
+    fn flush(&self) -> Outcome<()> {
         self.counters.flushes.fetch_add(1, Ordering::Relaxed);
         Box::pin(ready(Ok(())))
     }
 
-    fn trim(&self, offset: u64, length: u64, fua: bool) -> BoxFuture<'static, Result<(), ExportError>> {
-        self.note_fua(fua);
-        self.erase(offset, length, false);
-        Box::pin(ready(Ok(())))
+    fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
+        let (first, end) = (offset.div_ceil(BLOCK), (offset + length) / BLOCK);
+        self.blocks.write().extract_if(first..end.max(first), |_, _| true).for_each(drop);
+        self.changed(fua)
     }
 
-    fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> BoxFuture<'static, Result<(), ExportError>> {
-        self.note_fua(fua);
-        self.erase(offset, length, true);
-        Box::pin(ready(Ok(())))
+    fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> Outcome<()> {
+        let (trimmed, bytes) = (self.trim(offset, length, fua), offset..offset + length);
+        for (&number, block) in self.blocks.write().range_mut(touched(&bytes)) {
+            let part = part(number, &bytes);
+            *block = self.merged(Some(block), part.clone(), &[0; BLOCK as usize][part]);
+        }
+        trimmed
     }
 
-    fn status(
-        &self,
-        offset: u64,
-        length: u64,
-        extents_max: usize,
-    ) -> BoxFuture<'static, Result<Vec<StatusExtent>, ExportError>> {
-        Box::pin(ready(Ok(self.status_now(offset, length, extents_max))))
+    fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {
+        let is_hole = |piece: &ReadPiece| matches!(piece, ReadPiece::Hole(_));
+        let extent = |run: &[ReadPiece]| {
+            let hole = is_hole(&run[0]);
+            StatusExtent { length: run.iter().map(ReadPiece::bytes).sum(), hole, zero: hole }
+        };
+        let pieces = self.pieces(offset..offset + length);
+        let runs = pieces.chunk_by(|one, next| is_hole(one) == is_hole(next));
+        Box::pin(ready(Ok(runs.take(extents_max).map(extent).collect())))
     }
 }
 
@@ -330,7 +178,7 @@ impl Exports for MemoryExports {
         Box::pin(ready(self.named(name).map(|export| export.info())))
     }
 
-    fn open(&self, name: &str, _: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+    fn open(&self, name: &str, _: Transport) -> BoxFuture<'static, Opened> {
         Box::pin(ready(self.named(name).ok_or(OpenError::NotFound)))
     }
 }

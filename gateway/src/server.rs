@@ -8,7 +8,7 @@ use crate::export::{Export, Exports, Transport};
 use crate::gate::{Gate, Origin};
 use crate::nbd::{connection, refusal};
 use crate::observer::Observer;
-use crate::sessions::{ClientInfo, Guard, Order, OwnerOf, Peer, Sessions, Tenants, Turned};
+use crate::sessions::{Guard, Order, OwnerOf, Peer, Refused, Sessions, Tenants};
 use crate::tls::Tls;
 use crate::vhost;
 use std::sync::{Arc, OnceLock};
@@ -68,13 +68,14 @@ impl Default for Limits {
     }
 }
 
+#[derive(Clone)]
 pub(crate) struct Shared {
     pub(crate) env: Env,
     pub(crate) pool: BufPool,
     pub(crate) exports: Arc<dyn Exports>,
     pub(crate) limits: Limits,
     pub(crate) admission: Admission,
-    sessions: Sessions,
+    sessions: Arc<Sessions>,
     refusals: Arc<Semaphore>,
     gate: Arc<OnceLock<Arc<dyn Gate>>>,
 }
@@ -86,20 +87,6 @@ impl Shared {
     }
 }
 
-/// Why a new connection is not served.
-enum Refused {
-    /// A limit is reached; the text is for the client.
-    Limit(String),
-    Stopping,
-}
-
-impl Refused {
-    fn limit(reason: String) -> Self {
-        descriptors::CLIENTS.record(&reason);
-        Self::Limit(reason)
-    }
-}
-
 /// The gateway; cheap to clone.
 #[derive(Clone)]
 pub struct Server(Arc<Shared>);
@@ -108,12 +95,12 @@ impl Server {
     /// A gateway without listeners. `pool` gives the memory for what is received.
     pub fn new(env: Env, pool: BufPool, exports: Arc<dyn Exports>, limits: Limits) -> Self {
         Self(Arc::new(Shared {
+            sessions: Sessions::new(env.clone(), limits),
             env,
             pool,
             exports,
             limits,
             admission: Admission::new(limits.gateway_bytes_max),
-            sessions: Sessions::new(limits.connections_max),
             refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
             gate: Arc::default(),
         }))
@@ -123,20 +110,13 @@ impl Server {
     /// shared, so that P12 holds among all of them.
     #[must_use]
     pub fn with_exports(&self, exports: Arc<dyn Exports>) -> Self {
-        self.with(exports, Arc::clone(&self.0.gate))
+        Self(Arc::new(Shared { exports, ..Shared::clone(&self.0) }))
     }
 
     /// As [`Server::with_exports`], for a listener with other rules of access.
     #[must_use]
     pub fn with_gate(&self, gate: Arc<dyn Gate>) -> Self {
-        self.with(self.exports(), Arc::new(gate.into()))
-    }
-
-    fn with(&self, exports: Arc<dyn Exports>, gate: Arc<OnceLock<Arc<dyn Gate>>>) -> Self {
-        let Shared { env, pool, limits, admission, sessions, refusals, .. } = &*self.0;
-        let (env, pool, limits) = (env.clone(), pool.clone(), *limits);
-        let (admission, sessions, refusals) = (admission.clone(), sessions.clone(), Arc::clone(refusals));
-        Self(Arc::new(Shared { env, pool, exports, limits, admission, sessions, refusals, gate }))
+        Self(Arc::new(Shared { gate: Arc::new(gate.into()), ..Shared::clone(&self.0) }))
     }
 
     /// Subjects the later connections of all listeners to `gate`. Only the first call has an effect.
@@ -146,7 +126,7 @@ impl Server {
 
     /// Gives each tenant a share of the connections and of the request memory. Only the first call has an effect.
     pub fn set_tenants(&self, owner_of: OwnerOf) {
-        self.0.sessions.set_tenants(Tenants::new(owner_of, &self.0.admission, self.0.limits.gateway_bytes_max));
+        let _ = self.0.sessions.tenants.set(Tenants::new(owner_of, &self.0.admission, self.0.limits.gateway_bytes_max));
     }
 
     /// Closes the connections that have lost a permission or are fenced. Call it after the rules have changed.
@@ -156,18 +136,12 @@ impl Server {
 
     /// Reports the clients of all listeners to `observer`. Only the first call has an effect.
     pub fn observe(&self, observer: Arc<dyn Observer>) {
-        self.0.sessions.observe(observer);
+        let _ = self.0.sessions.observer.set(observer);
     }
 
     /// What it offers.
     pub fn exports(&self) -> Arc<dyn Exports> {
         Arc::clone(&self.0.exports)
-    }
-
-    /// Closes the connections on the export with that key that came over TCP, and waits until their requests are
-    /// finished.
-    pub async fn disconnect_remote(&self, key: &str) {
-        self.0.sessions.disconnect_remote(key).await;
     }
 
     /// Accepts connections until [`Server::shutdown`] or until the handle is aborted.
@@ -192,8 +166,7 @@ impl Server {
     }
 
     async fn accept_loop(self, listener: Listener, start: impl Fn(&Self, Stream)) {
-        let stopping = self.0.sessions.stopping();
-        let mut stopping = std::pin::pin!(stopping);
+        let mut stopping = std::pin::pin!(self.0.sessions.stopping());
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -244,7 +217,7 @@ impl Server {
         };
         let peer = Peer { transport, address: stream.peer() };
         stream.keep_alive(KEEP_ALIVE);
-        let guard = self.admit(peer, watch)?;
+        let guard = self.0.sessions.admit(peer, watch)?;
         if let Some(pass) = self.0.gate.get().and_then(|gate| gate.admit(Origin::of(stream))) {
             if matches!(Origin::of(stream), Origin::Unix { uid } if !guard.is_within_share_of(uid)) {
                 return Err(Refused::limit("too many connections of one user".to_owned()));
@@ -254,32 +227,19 @@ impl Server {
         Ok(guard)
     }
 
-    fn admit(&self, peer: Peer, watch: Option<Watch>) -> Result<Arc<Guard>, Refused> {
-        let limit = self.0.limits.connections_max;
-        self.0.sessions.admit(peer, watch, self.0.env.now()).map_err(|turned| match turned {
-            Turned::Full => Refused::limit(format!("too many connections: a host accepts at most {limit}")),
-            Turned::Ended => Refused::Stopping,
-        })
-    }
-
     /// Serves one connection to its end, in the caller's task. The caller vouches for the client: the gate is not asked.
     pub async fn serve<S>(&self, stream: S, peer: Peer, tls: &Tls)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
-        if let Ok(guard) = self.admit(peer, None) {
+        if let Ok(guard) = self.0.sessions.admit(peer, None) {
             connection::serve(&self.0, stream, tls, guard).await;
         }
     }
 
-    /// The clients of the export with that key ([`crate::Export::key`]), oldest first.
-    pub fn clients(&self, key: &str) -> Vec<ClientInfo> {
-        self.0.sessions.clients(key)
-    }
-
-    /// The export with that key has another size. Guests that have it as a virtio disk see it at once; NBD has no word for it.
-    pub fn resized(&self, key: &str) {
-        self.0.sessions.resized(key);
+    /// The connections of all its listeners.
+    pub fn sessions(&self) -> &Sessions {
+        &self.0.sessions
     }
 
     /// Connections, counting those still in their handshake.
@@ -292,50 +252,14 @@ impl Server {
         self.0.admission.used()
     }
 
-    /// Closes every connection on the export with that key ([`crate::Export::key`]) and waits until their requests are
-    /// finished. Whether a client may come back is up to [`Exports::open`].
-    pub async fn disconnect(&self, key: &str) {
-        self.0.sessions.disconnect(key).await;
-    }
-
-    /// As [`Server::disconnect`], only for the clients that the observer has fenced. It includes [`Server::review_access`].
-    pub async fn disconnect_fenced(&self, key: &str) {
-        self.0.sessions.disconnect_fenced(key).await;
-    }
-
-    /// Probes the clients that may write. The connection of one that has lost its power or its network ends within 7 s.
-    pub fn probe_writers(&self, key: &str) {
-        self.0.sessions.probe_writers(key);
-    }
-
-    /// As [`Server::disconnect`], but read-only clients stay. The others first get their responses, for at most `grace`.
-    pub async fn disconnect_writers(&self, key: &str, grace: Duration) {
-        let sessions = &self.0.sessions;
-        if !grace.is_zero() {
-            self.0.env.timeout(grace, sessions.end_writers(key, Order::Drain)).await;
-        }
-        sessions.end_writers(key, Order::Cut).await;
-    }
-
-    /// As [`Server::disconnect`], for clients that shall connect again, to see what is new: first they are answered
-    /// what they have asked for, as far as that takes no longer than `grace`. Clients that may not write stay.
-    pub async fn reconnect(&self, key: &str, grace: Duration) {
-        let sessions = &self.0.sessions;
-        if self.0.env.timeout(grace, sessions.reconnect(key, Order::Drain)).await.is_none() {
-            sessions.reconnect(key, Order::Cut).await;
-        }
-    }
-
     /// Stops: listeners close, requests under way are finished and answered, and each connection ends when it has none
     /// left. Later requests are not looked at: a client that connects again sends them again. What is not finished
     /// after `grace` is dropped.
     pub async fn shutdown(&self, grace: Duration) {
         let sessions = &self.0.sessions;
-        sessions.order_all(Order::Drain);
-        if self.0.env.timeout(grace, sessions.emptied()).await.is_none() {
+        if self.0.env.timeout(grace, sessions.stop(Order::Drain)).await.is_none() {
             tracing::warn!(connections = sessions.count(), "shutdown timeout expired; dropping unfinished requests");
-            sessions.order_all(Order::Kill);
-            sessions.emptied().await;
+            sessions.stop(Order::Kill).await;
         }
     }
 }

@@ -12,19 +12,20 @@ mod tenants;
 pub use self::access::UNAUTHORIZED_MAX;
 pub(crate) use self::tenants::{OwnerOf, Tenants};
 use crate::export::Transport;
-use crate::observer::{Comparison, Connection, Departure, Observer};
+use crate::observer::{Comparison, Connection, Departure, Observer, Requester};
+use crate::server::Limits;
 use futures::task::AtomicWaker;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::net::Watch;
-use xsan_env::{Env, Moment, descriptors};
+use xsan_env::{Env, Moment, Mutex, descriptors};
 
 /// How often a client that waits for a writer to leave looks at it, within its patience.
 const LOOKS: u32 = 10;
@@ -64,45 +65,22 @@ pub(crate) enum Order {
     Kill = 3,
 }
 
-/// Counters of one connection since it came.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClientStats {
-    /// Requests answered.
-    pub requests: u64,
-    /// Bytes of reads answered with success.
-    pub read_bytes: u64,
-    /// Bytes of writes answered with success.
-    pub written_bytes: u64,
-}
-
 /// A connected client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientInfo {
-    /// Number of the connection in this process.
-    pub id: u64,
-    /// The export it uses ([`crate::Export::key`]).
-    pub key: String,
     /// Where it comes from.
     pub peer: Peer,
-    /// Over TLS.
-    pub encrypted: bool,
     /// It may not write.
     pub read_only: bool,
-    /// When it connected.
-    pub since: Moment,
     /// The client whose export it is, if this one wants to change it and may not.
     pub kept_out_by: Option<String>,
-    /// Counters.
-    pub stats: ClientStats,
 }
 
 pub(crate) struct Session {
     id: u64,
     peer: Peer,
-    since: Moment,
     order: AtomicU8,
     task: AtomicWaker,
-    encrypted: AtomicBool,
     /// It has the right to change its export: [`Standing::Writes`], for who changes it often.
     writes: AtomicBool,
     /// It waits for that right: [`Standing::Waits`].
@@ -123,20 +101,15 @@ pub(crate) struct Session {
     access: access::Access,
     /// Its [`Guard`] owns it.
     observed: OnceLock<Weak<dyn Connection>>,
-    requests: AtomicU64,
-    read_bytes: AtomicU64,
-    written_bytes: AtomicU64,
 }
 
 impl Session {
-    fn new(id: u64, peer: Peer, watch: Option<Watch>, since: Moment) -> Self {
+    fn new(id: u64, peer: Peer, watch: Option<Watch>) -> Self {
         Self {
             id,
             peer,
-            since,
             order: AtomicU8::new(Order::Run as u8),
             task: AtomicWaker::new(),
-            encrypted: AtomicBool::new(false),
             writes: AtomicBool::new(false),
             waits: AtomicBool::new(false),
             went_on_at: AtomicU64::new(NEVER),
@@ -148,9 +121,6 @@ impl Session {
             watch: Mutex::new(watch),
             access: access::Access::default(),
             observed: OnceLock::new(),
-            requests: AtomicU64::new(0),
-            read_bytes: AtomicU64::new(0),
-            written_bytes: AtomicU64::new(0),
         }
     }
 
@@ -185,10 +155,6 @@ impl Session {
         self.reconnects.load(Ordering::Relaxed) || self.is_device.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_encrypted(&self) {
-        self.encrypted.store(true, Ordering::Relaxed);
-    }
-
     /// Whether it may change its export at once. If so, who waits for its end sees that it goes on.
     pub(crate) fn goes_on(&self, env: &Env) -> bool {
         let writes = self.writes.load(Ordering::Acquire);
@@ -209,14 +175,13 @@ impl Session {
 
     /// Whether its client is known to have left.
     fn has_left(&self) -> bool {
-        let watch = self.watch.lock().unwrap_or_else(PoisonError::into_inner);
-        self.ended.load(Ordering::Acquire) || watch.as_ref().is_some_and(Watch::is_gone)
+        // The lock comes first: `end` sets the flag before it takes the watch.
+        self.watch.lock().as_ref().is_some_and(Watch::is_gone) || self.ended.load(Ordering::Acquire)
     }
 
     /// As [`Session::has_left`], but a peer that is only silent does not count.
     pub(crate) fn has_hung_up(&self) -> bool {
-        let watch = self.watch.lock().unwrap_or_else(PoisonError::into_inner);
-        self.ended.load(Ordering::Acquire) || watch.as_ref().is_some_and(Watch::has_hung_up)
+        self.watch.lock().as_ref().is_some_and(Watch::has_hung_up) || self.ended.load(Ordering::Acquire)
     }
 
     /// Records what a failed read or write says about the client.
@@ -234,24 +199,8 @@ impl Session {
     fn doubt(&self) {
         if self.has_left() {
             let _ = self.give(Order::Cut);
-        } else if let Some(watch) = &*self.watch.lock().unwrap_or_else(PoisonError::into_inner) {
+        } else if let Some(watch) = &*self.watch.lock() {
             watch.probe();
-        }
-    }
-
-    pub(crate) fn count(&self, more: ClientStats) {
-        if more.requests > 0 {
-            self.requests.fetch_add(more.requests, Ordering::Relaxed);
-            self.read_bytes.fetch_add(more.read_bytes, Ordering::Relaxed);
-            self.written_bytes.fetch_add(more.written_bytes, Ordering::Relaxed);
-        }
-    }
-
-    fn stats(&self) -> ClientStats {
-        ClientStats {
-            requests: self.requests.load(Ordering::Relaxed),
-            read_bytes: self.read_bytes.load(Ordering::Relaxed),
-            written_bytes: self.written_bytes.load(Ordering::Relaxed),
         }
     }
 }
@@ -316,10 +265,6 @@ impl Table {
         }
         let rivals = if is_shared { Vec::new() } else { self.rivals(session, place) };
         let standing = if rivals.is_empty() { Standing::Writes } else { place.standing.beside(&rivals, now, patience) };
-        if let Standing::Refused { writer } = &standing {
-            let (volume, client) = (&place.key, &session.peer.address);
-            tracing::warn!(volume, client, writer, "two clients are writing to one volume; refusing the second");
-        }
         if standing == Standing::Writes && !is_shared {
             let (key, arrival) = (place.key.clone(), place.arrival);
             self.outdate(&key, arrival);
@@ -349,16 +294,8 @@ impl Table {
             matches!(place.standing, Standing::Waits { .. }) && session.peer.client() != leaving.peer.client()
         };
         let overtaken = self.on(&key).filter(|(session, place)| is_overtaken(session, place));
-        let overtaken: Vec<u64> = overtaken.map(|(session, _)| session.id).collect();
-        for id in overtaken {
-            let writer = leaving.peer.address.clone();
-            tracing::warn!(
-                volume = key,
-                client = id,
-                writer,
-                "two clients are writing to one volume; refusing the second"
-            );
-            self.stand(id, Standing::Refused { writer });
+        for id in Vec::from_iter(overtaken.map(|(session, _)| session.id)) {
+            self.stand(id, Standing::Refused { writer: leaving.peer.address.clone() });
         }
     }
 
@@ -380,6 +317,10 @@ impl Table {
         if let Some(Entry { session, place: Some(place) }) = self.open.get_mut(&id) {
             session.writes.store(standing == Standing::Writes, Ordering::Release);
             session.waits.store(matches!(standing, Standing::Waits { .. }), Ordering::Relaxed);
+            if let Standing::Refused { writer } = &standing {
+                let (volume, client) = (&place.key, &session.peer.address);
+                tracing::warn!(volume, client, writer, "two clients are writing to one volume; refusing the second");
+            }
             place.standing = standing;
         }
     }
@@ -409,56 +350,54 @@ impl Standing {
     }
 }
 
-/// The table; cheap to clone.
-#[derive(Clone)]
-pub(crate) struct Sessions {
-    table: Arc<Mutex<Table>>,
-    /// Told whenever a connection leaves the table or is to leave it.
-    left: Arc<Notify>,
-    connections_max: usize,
-    observer: Arc<OnceLock<Arc<dyn Observer>>>,
-    tenants: Arc<OnceLock<Tenants>>,
+/// The connections of a server. Exports are named by their [keys](crate::Export::key).
+pub struct Sessions {
+    env: Env,
+    limits: Limits,
+    table: Mutex<Table>,
+    /// Notified whenever a connection leaves the table or is to leave it.
+    left: Notify,
+    pub(crate) observer: OnceLock<Arc<dyn Observer>>,
+    pub(crate) tenants: OnceLock<Tenants>,
 }
 
-/// Why a connection may not go on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turned {
-    /// Too many connections.
-    Full,
-    /// The server is stopping, or wants this connection to end.
-    Ended,
+/// Why a new connection is not served.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Refused {
+    /// A limit is reached; the text is for the client.
+    Limit(String),
+    Stopping,
 }
+
+impl Refused {
+    pub(crate) fn limit(reason: String) -> Self {
+        descriptors::CLIENTS.record(&reason);
+        Self::Limit(reason)
+    }
+}
+
+/// The connection ends, and nothing is left to do for it.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Closed;
 
 impl Sessions {
-    pub(crate) fn new(connections_max: usize) -> Self {
-        Self {
-            table: Arc::default(),
-            left: Arc::default(),
-            connections_max,
-            observer: Arc::default(),
-            tenants: Arc::default(),
-        }
-    }
-
-    pub(crate) fn observe(&self, observer: Arc<dyn Observer>) {
-        let _ = self.observer.set(observer);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn new(env: Env, limits: Limits) -> Arc<Self> {
+        let (table, left, observer, tenants) = Default::default();
+        Arc::new(Self { env, limits, table, left, observer, tenants })
     }
 
     /// Puts a new connection into the table.
-    pub(crate) fn admit(&self, peer: Peer, watch: Option<Watch>, now: Moment) -> Result<Arc<Guard>, Turned> {
-        let mut table = self.lock();
+    pub(crate) fn admit(self: &Arc<Self>, peer: Peer, watch: Option<Watch>) -> Result<Arc<Guard>, Refused> {
+        let (mut table, limit) = (self.table.lock(), self.limits.connections_max);
         if table.stopping {
-            return Err(Turned::Ended);
+            return Err(Refused::Stopping);
         }
-        if table.open.len() >= self.connections_max {
-            return Err(Turned::Full);
+        if table.open.len() >= limit {
+            drop(table);
+            return Err(Refused::limit(format!("too many connections: a host accepts at most {limit}")));
         }
         table.next += 1;
-        let session = Arc::new(Session::new(table.next, peer, watch, now));
+        let session = Arc::new(Session::new(table.next, peer, watch));
         table.open.insert(session.id, Entry { session: Arc::clone(&session), place: None });
         if matches!(session.peer.transport, Transport::Tcp { .. }) && table.add_unauthorized(&session) {
             drop(table);
@@ -466,7 +405,7 @@ impl Sessions {
                 .record(&format!("more than {UNAUTHORIZED_MAX} TCP connections are in their handshake"));
         }
         Ok(Arc::new(Guard {
-            sessions: self.clone(),
+            sessions: Arc::clone(self),
             session,
             observed: OnceLock::new(),
             is_prepared: AtomicBool::new(false),
@@ -474,14 +413,23 @@ impl Sessions {
         }))
     }
 
-    /// The clients of the export with that key, oldest first.
-    pub(crate) fn clients(&self, key: &str) -> Vec<ClientInfo> {
-        self.lock().on(key).map(|(session, place)| client_info(session, place)).collect()
+    /// The clients of an export, oldest first.
+    pub fn clients(&self, key: &str) -> Vec<ClientInfo> {
+        let info = |(session, place): (&Arc<Session>, &Place)| ClientInfo {
+            peer: session.peer.clone(),
+            read_only: session.access.is_read_only(),
+            kept_out_by: match &place.standing {
+                Standing::Waits { writer, .. } => writer.clone(),
+                Standing::Refused { writer } => Some(writer.clone()),
+                Standing::Reads | Standing::Writes | Standing::Outdated => None,
+            },
+        };
+        self.table.lock().on(key).map(info).collect()
     }
 
-    /// The export with that key has another size.
-    pub(crate) fn resized(&self, key: &str) {
-        for (session, place) in self.lock().on(key) {
+    /// An export has another size. Guests that have it as a virtio disk see that at once; NBD has no message for it.
+    pub fn resized(&self, key: &str) {
+        for (session, place) in self.table.lock().on(key) {
             session.is_resized.store(true, Ordering::Release);
             // On a new connection, a refused client might be the first to write.
             if session.reconnects() && !matches!(place.standing, Standing::Refused { .. }) {
@@ -493,63 +441,64 @@ impl Sessions {
 
     /// Connections, in the handshake or on an export.
     pub(crate) fn count(&self) -> usize {
-        self.lock().open.len()
+        self.table.lock().open.len()
     }
 
-    /// Ends every connection on the export with that key, and waits until their requests are finished or dropped.
-    pub(crate) async fn disconnect(&self, key: &str) {
+    /// Closes every connection to an export, and waits until their requests are finished. Whether a client may return is up to
+    /// [`Exports::open`](crate::Exports::open).
+    pub async fn disconnect(&self, key: &str) {
         self.end_present(key, Order::Cut, |_, _| true).await;
     }
 
-    /// Those whose clients are fenced, after a review of all connections.
-    pub(crate) async fn disconnect_fenced(&self, key: &str) {
+    /// As [`Self::disconnect`], only for fenced clients. It first reviews the access of all connections.
+    pub async fn disconnect_fenced(&self, key: &str) {
         self.review();
         self.end_present(key, Order::Cut, |session, _| session.is_fenced()).await;
     }
 
-    /// Checks whether the clients that may write are still there. The connection of one that is not ends within seconds.
-    pub(crate) fn probe_writers(&self, key: &str) {
-        self.lock()
-            .on(key)
-            .filter(|(session, _)| !session.access.is_read_only())
-            .for_each(|(session, _)| session.doubt());
-    }
-
-    /// Those whose clients may write.
-    pub(crate) async fn end_writers(&self, key: &str, order: Order) {
-        self.end_present(key, order, |session, _| !session.access.is_read_only()).await;
-    }
-
-    /// Those that came over TCP.
-    pub(crate) async fn disconnect_remote(&self, key: &str) {
+    /// As [`Self::disconnect`], only for the connections over TCP.
+    pub async fn disconnect_remote(&self, key: &str) {
         self.end_present(key, Order::Cut, |session, _| matches!(session.peer.transport, Transport::Tcp { .. })).await;
     }
 
-    /// Those whose clients shall connect again. A client that was refused is left alone: on a new connection it might be
-    /// the first to write.
-    pub(crate) async fn reconnect(&self, key: &str, order: Order) {
-        self.end_present(key, order, |_, place| !matches!(place.standing, Standing::Refused { .. })).await;
-    }
-
-    /// Orders everybody; from [`Order::Drain`] on nobody is let in any more.
-    pub(crate) fn order_all(&self, order: Order) {
-        let mut table = self.lock();
-        table.stopping = true;
-        for entry in table.open.values() {
-            entry.session.give(order);
+    /// As [`Self::disconnect`], but read-only clients stay. The others first get their responses, for at most `grace`.
+    pub async fn disconnect_writers(&self, key: &str, grace: Duration) {
+        let end = |order| self.end_present(key, order, |session, _| !session.access.is_read_only());
+        if !grace.is_zero() {
+            self.env.timeout(grace, end(Order::Drain)).await;
         }
-        drop(table);
-        self.left.notify_waiters();
+        end(Order::Cut).await;
     }
 
-    /// Waits until [`Sessions::order_all`] was called.
+    /// As [`Self::disconnect`], for clients that are to reconnect. They first get their responses, for at most `grace`. A client
+    /// that was refused stays, because on a new connection it might be the first to write.
+    pub async fn reconnect(&self, key: &str, grace: Duration) {
+        let end = |order| self.end_present(key, order, |_, place| !matches!(place.standing, Standing::Refused { .. }));
+        if self.env.timeout(grace, end(Order::Drain)).await.is_none() {
+            end(Order::Cut).await;
+        }
+    }
+
+    /// Probes the clients that may write. The connection of one that has lost its power or its network ends within 7 s.
+    pub fn probe_writers(&self, key: &str) {
+        let table = self.table.lock();
+        table.on(key).filter(|(session, _)| !session.access.is_read_only()).for_each(|(session, _)| session.doubt());
+    }
+
+    /// Gives the order to all connections, admits no more, and waits until none is left.
+    pub(crate) async fn stop(&self, order: Order) {
+        {
+            let mut table = self.table.lock();
+            table.stopping = true;
+            table.open.values().for_each(|entry| _ = entry.session.give(order));
+        }
+        self.left.notify_waiters();
+        self.wait(|table| table.open.is_empty()).await;
+    }
+
+    /// Waits until [`Sessions::stop`] was called.
     pub(crate) async fn stopping(&self) {
         self.wait(|table| table.stopping).await;
-    }
-
-    /// Waits until the table is empty.
-    pub(crate) async fn emptied(&self) {
-        self.wait(|table| table.open.is_empty()).await;
     }
 
     /// Waits until `done` holds; it is looked at whenever a connection leaves.
@@ -558,7 +507,7 @@ impl Sessions {
             let mut left = pin!(self.left.notified());
             // Listening before looking: a leave in between is not missed.
             left.as_mut().enable();
-            if done(&mut self.lock()) {
+            if done(&mut self.table.lock()) {
                 return;
             }
             left.await;
@@ -567,7 +516,7 @@ impl Sessions {
 
     /// As [`Sessions::end`], of those that are there now: a client that comes back meanwhile is the caller's to refuse.
     async fn end_present(&self, key: &str, order: Order, matches: impl Fn(&Session, &Place) -> bool) {
-        let border = self.lock().next;
+        let border = self.table.lock().next;
         self.end(key, order, |session, place| place.arrival <= border && matches(session, place)).await;
     }
 
@@ -586,26 +535,9 @@ impl Sessions {
     }
 }
 
-fn client_info(session: &Session, place: &Place) -> ClientInfo {
-    ClientInfo {
-        id: session.id,
-        key: place.key.clone(),
-        peer: session.peer.clone(),
-        encrypted: session.encrypted.load(Ordering::Relaxed),
-        read_only: session.access.is_read_only(),
-        since: session.since,
-        kept_out_by: match &place.standing {
-            Standing::Waits { writer, .. } => writer.clone(),
-            Standing::Refused { writer } => Some(writer.clone()),
-            Standing::Reads | Standing::Writes | Standing::Outdated => None,
-        },
-        stats: session.stats(),
-    }
-}
-
 /// A connection's entry in the table; leaves it when the last clone is dropped.
 pub(crate) struct Guard {
-    sessions: Sessions,
+    sessions: Arc<Sessions>,
     session: Arc<Session>,
     observed: OnceLock<Arc<dyn Connection>>,
     /// The export and the observer are ready for its changes.
@@ -624,71 +556,58 @@ impl Guard {
     }
 
     /// What `future` gives, unless the server wants the connection to end. (A volume may wait for its nodes for a minute.)
-    ///
-    /// # Errors
-    /// [`Turned::Ended`]: close.
-    pub(crate) async fn unless_ended<T>(&self, future: impl Future<Output = T> + Send) -> Result<T, Turned> {
+    pub(crate) async fn unless_ended<T>(&self, future: impl Future<Output = T> + Send) -> Result<T, Closed> {
         let mut future = pin!(future);
         poll_fn(|context| match self.session.order(context) {
             Order::Run => future.as_mut().poll(context).map(Ok),
-            _ => Poll::Ready(Err(Turned::Ended)),
+            _ => Poll::Ready(Err(Closed)),
         })
         .await
     }
 
     /// Reports to the observer that the connection has opened an export, and reads the `base` of a comparison. Returns false if it
     /// must open the export again.
-    ///
-    /// # Errors
-    /// [`Turned::Ended`]: close.
-    pub(crate) async fn announce(&self, key: &str, base: Option<&str>) -> Result<bool, Turned> {
-        let Some(observer) = self.sessions.observer.get().cloned() else { return Ok(true) };
+    pub(crate) async fn announce(&self, key: &str, base: Option<&str>) -> Result<bool, Closed> {
+        let Some(observer) = self.sessions.observer.get() else { return Ok(true) };
         // Opening can take seconds. A process that has exited meanwhile would be taken for a new client.
         if self.session.has_hung_up() {
-            return Err(Turned::Ended);
+            return Err(Closed);
         }
-        let peer = &self.observed_peer();
-        let base = base.map(|key| Arc::clone(&observer).connect_read_only(key, peer));
-        let connection = match self.session.access.is_read_only() {
-            is_read_only if self.session.is_device.load(Ordering::Relaxed) => {
-                observer.connect_device(key, peer, !is_read_only)
-            }
-            true => observer.connect_read_only(key, peer),
-            false => observer.connect(key, peer),
+        let reader = || Requester { is_device: false, ..self.requester(false) };
+        let base = base.map(|key| observer.connect(key, reader()));
+        let own = observer.connect(key, self.requester(!self.session.access.is_read_only()));
+        let admission = async {
+            let Some(base) = base else { return own.await };
+            let (own, base) = futures::future::join(own, base).await;
+            Some(Arc::new(Comparison([own?, base?])) as Arc<dyn Connection>)
         };
-        let connection = self.unless_ended(Comparison::admit(connection, base)).await?;
-        if connection.is_none() {
+        let Some(connection) = self.unless_ended(admission).await? else {
             if self.session.has_hung_up() {
-                return Err(Turned::Ended);
+                return Err(Closed);
             }
             // The observer recognizes a client that reconnects only when its dead connection has ended.
-            self.sessions.lock().on(key).for_each(|(other, _)| other.doubt());
-        }
-        let Some(connection) = connection else { return Ok(false) };
+            self.sessions.table.lock().on(key).for_each(|(other, _)| other.doubt());
+            return Ok(false);
+        };
         let _ = self.session.observed.set(Arc::downgrade(&connection));
         let _ = self.observed.set(connection);
         // A review has missed a fence that was recorded during the admission.
-        if self.session.is_fenced() { Err(Turned::Ended) } else { Ok(true) }
+        if self.session.is_fenced() { Err(Closed) } else { Ok(true) }
     }
 
     /// Reports to the observer how a served connection has ended. Must precede the server's own close, to which clients react.
     pub(crate) fn depart(&self) {
         let Some(connection) = self.observed.get() else { return };
-        let has_left = self.session.is_closed_by_client.load(Ordering::Relaxed) || {
-            let watch = self.session.watch.lock().unwrap_or_else(PoisonError::into_inner);
-            watch.as_ref().is_some_and(Watch::is_closed_by_peer)
-        };
+        let has_left = self.session.is_closed_by_client.load(Ordering::Relaxed)
+            || self.session.watch.lock().as_ref().is_some_and(Watch::is_closed_by_peer);
         connection.ended(if has_left { Departure::Left } else { Departure::Interrupted });
     }
 
     /// Takes a place on the export with that key (P12), when nothing can happen any more that was asked for by clients
     /// that have left.
-    ///
-    /// # Errors
-    /// [`Turned::Ended`]: close.
-    pub(crate) async fn enter(&self, key: &str, multi_conn: bool) -> Result<(), Turned> {
+    pub(crate) async fn enter(&self, key: &str, multi_conn: bool) -> Result<(), Closed> {
         let arrival = {
-            let mut table = self.sessions.lock();
+            let mut table = self.sessions.table.lock();
             table.next += 1;
             let arrival = table.next;
             if let Some(entry) = table.open.get_mut(&self.session.id) {
@@ -703,20 +622,20 @@ impl Guard {
     /// Its client has said that it sends nothing more, after all that it sent.
     pub(crate) fn leave(&self) {
         self.session.is_closed_by_client.store(true, Ordering::Relaxed);
-        self.sessions.lock().leave(&self.session);
+        self.sessions.table.lock().leave(&self.session);
     }
 
     /// Its client sends nothing more. The socket can be closed from now on.
     pub(crate) fn end(&self) {
         self.session.ended.store(true, Ordering::Release);
-        drop(self.session.watch.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(self.session.watch.lock().take());
         self.sessions.left.notify_waiters();
     }
 }
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        let mut table = self.sessions.lock();
+        let mut table = self.sessions.table.lock();
         table.open.remove(&self.session.id);
         table.unauthorized.remove(&self.session.id);
         drop(table);
@@ -732,11 +651,15 @@ mod tests {
 
     const TCP: Transport = Transport::Tcp { multi_conn: false };
 
-    fn admit(sessions: &Sessions, transport: Transport, address: &str) -> Arc<Guard> {
-        sessions.admit(Peer { transport, address: address.into() }, None, Moment(0)).expect("room")
+    fn sessions(connections_max: usize) -> Arc<Sessions> {
+        Sessions::new(xsan_env::OsRuntime::current(), Limits { connections_max, ..Limits::default() })
     }
 
-    async fn enter(sessions: &Sessions, transport: Transport, address: &str) -> Arc<Guard> {
+    fn admit(sessions: &Arc<Sessions>, transport: Transport, address: &str) -> Arc<Guard> {
+        sessions.admit(Peer { transport, address: address.into() }, None).expect("room")
+    }
+
+    async fn enter(sessions: &Arc<Sessions>, transport: Transport, address: &str) -> Arc<Guard> {
         let guard = admit(sessions, transport, address);
         guard.enter("vm1", transport.multi_conn()).await.expect("nobody has left");
         guard
@@ -749,7 +672,7 @@ mod tests {
     }
 
     fn claim_at(guard: &Guard, seconds: u64) -> Standing {
-        guard.sessions.lock().claim(guard.session.id, false, at(seconds), PATIENCE)
+        guard.sessions.table.lock().claim(guard.session.id, false, at(seconds), PATIENCE)
     }
 
     fn claim(guard: &Guard) -> Standing {
@@ -768,7 +691,7 @@ mod tests {
 
     #[tokio::test]
     async fn nobody_is_let_in_while_requests_of_a_client_that_left_are_under_way() {
-        let sessions = Sessions::new(8);
+        let sessions = sessions(8);
         let (gone, other) = (enter(&sessions, TCP, "a:1").await, enter(&sessions, TCP, "b:1").await);
         gone.end();
         let new = admit(&sessions, TCP, "a:2");
@@ -783,7 +706,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_client_at_a_time_changes_an_export() {
-        let sessions = Sessions::new(8);
+        let sessions = sessions(8);
         let one = enter(&sessions, Transport::Unix, "pid=1").await;
         let same = enter(&sessions, Transport::Unix, "pid=1").await;
         let other = enter(&sessions, Transport::Unix, "pid=2").await;
@@ -798,13 +721,13 @@ mod tests {
         drop(same);
         assert_eq!((claim(&other), claim(&remote)), (Standing::Writes, waits(0, "pid=2")));
         assert_eq!(sessions.clients("vm1")[0].kept_out_by, None);
-        let shared = remote.sessions.lock().claim(remote.session.id, true, at(0), PATIENCE);
+        let shared = remote.sessions.table.lock().claim(remote.session.id, true, at(0), PATIENCE);
         assert_eq!(shared, Standing::Writes, "they know what they do");
     }
 
     #[tokio::test]
     async fn a_guest_that_migrates_waits_for_its_source_however_long_that_takes_to_end() {
-        let sessions = Sessions::new(8);
+        let sessions = sessions(8);
         let source = enter(&sessions, TCP, "a:1").await;
         assert_eq!(claim(&source), Standing::Writes);
         change_at(&source, 4);
@@ -818,7 +741,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_guest_that_was_quiet_keeps_its_disk_from_one_that_waits_for_it() {
-        let sessions = Sessions::new(8);
+        let sessions = sessions(8);
         let (quiet, second) =
             (enter(&sessions, Transport::Unix, "pid=1").await, enter(&sessions, Transport::Unix, "pid=2").await);
         assert_eq!((claim(&quiet), claim(&second)), (Standing::Writes, waits(0, "pid=1")));
@@ -831,7 +754,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_a_guest_wrote_just_before_it_ended_is_not_overwritten_by_one_that_waited() {
-        let sessions = Sessions::new(8);
+        let sessions = sessions(8);
         let (first, second) =
             (enter(&sessions, Transport::Unix, "pid=1").await, enter(&sessions, Transport::Unix, "pid=2").await);
         assert_eq!((claim(&first), claim(&second)), (Standing::Writes, waits(0, "pid=1")));
@@ -850,7 +773,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_a_client_left_behind_on_its_old_connection_does_not_refuse_its_new_one() {
-        let sessions = Sessions::new(8);
+        let sessions = sessions(8);
         let (old, new) = (enter(&sessions, TCP, "a:1").await, enter(&sessions, TCP, "a:2").await);
         assert_eq!((claim(&old), claim(&new)), (Standing::Writes, waits(0, "a:1")));
         change_at(&old, 30);
@@ -864,7 +787,7 @@ mod tests {
 
     #[tokio::test]
     async fn clients_that_cannot_be_told_apart_do_not_write_side_by_side() {
-        let sessions = Sessions::new(8);
+        let sessions = sessions(8);
         let one = enter(&sessions, Transport::Container, "pid=0").await;
         let other = enter(&sessions, Transport::Container, "pid=0").await;
         assert_eq!((claim(&one), claim(&other)), (Standing::Writes, waits(0, "pid=0")));
@@ -872,7 +795,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_late_first_change_over_tcp_finds_no_gap_behind_a_newer_connection() {
-        let sessions = Sessions::new(8);
+        let sessions = sessions(8);
         let (old, new) = (enter(&sessions, TCP, "a:1").await, enter(&sessions, TCP, "a:2").await);
         assert_eq!(claim(&new), Standing::Writes, "the old one has changed nothing");
         drop(new);
@@ -882,15 +805,14 @@ mod tests {
 
     #[tokio::test]
     async fn too_many_or_late_connections_are_turned_away() {
-        let sessions = Sessions::new(1);
-        let again =
-            |sessions: &Sessions| sessions.admit(Peer { transport: TCP, address: "b".into() }, None, Moment(0)).err();
+        let sessions = sessions(1);
+        let again = || sessions.admit(Peer { transport: TCP, address: "b".into() }, None).err();
         let only = admit(&sessions, TCP, "a");
-        assert_eq!(again(&sessions), Some(Turned::Full));
-        sessions.order_all(Order::Drain);
-        assert_eq!(only.enter("vm1", false).await, Err(Turned::Ended));
+        assert!(matches!(again(), Some(Refused::Limit(_))));
+        assert!(sessions.stop(Order::Drain).now_or_never().is_none());
+        assert_eq!(only.enter("vm1", false).await, Err(Closed));
         drop(only);
-        sessions.emptied().await;
-        assert_eq!(again(&sessions), Some(Turned::Ended));
+        sessions.stop(Order::Drain).await;
+        assert_eq!(again(), Some(Refused::Stopping));
     }
 }

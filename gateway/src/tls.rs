@@ -39,13 +39,6 @@ pub enum TlsError {
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
-impl TlsError {
-    /// All are wrong configuration.
-    pub fn kind(&self) -> xsan_types::ErrorKind {
-        xsan_types::ErrorKind::Invalid
-    }
-}
-
 /// A listener's rule about TLS with what is needed to do it.
 #[derive(Clone, Default)]
 pub struct Tls {

@@ -25,7 +25,6 @@ pub struct KnownLoss {
     /// The number of segments that are degraded or not checked yet, in which more may be lost.
     pub unsure: usize,
     /// Whether index pages are lost.
-    #[serde(default)]
     pub is_index_lost: bool,
 }
 

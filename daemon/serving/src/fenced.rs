@@ -1,10 +1,10 @@
 //! The final answer to a client that has lost its volume (docs/design/ownership.md#fencing).
 
-use crate::export::Outcome;
 use std::sync::Arc;
 use xsan_cluster::Member;
 use xsan_env::Buf;
-use xsan_gateway::{Export, ExportError, ExportInfo, ReadPiece, StatusExtent};
+use xsan_gateway::export::ready;
+use xsan_gateway::{Export, ExportError, ExportInfo, Outcome, ReadPiece, StatusExtent};
 use xsan_types::VolumeId;
 
 /// It has no access to the volume, and does not count as one of its clients.
@@ -16,10 +16,6 @@ pub(crate) struct FencedExport {
     pub was_its_volume: bool,
     /// Keeps the client in health.
     pub _presence: Arc<()>,
-}
-
-fn fail<T: Send + 'static>() -> Outcome<T> {
-    Box::pin(std::future::ready(Err(ExportError::Io)))
 }
 
 impl Export for FencedExport {
@@ -42,30 +38,26 @@ impl Export for FencedExport {
         let is_durable = view.volume(self.volume).map(|volume| volume.register()).is_some_and(|register| {
             register.set.as_ref().is_none_or(|set| is_elsewhere && set.id.generation == register.generation)
         });
-        if is_durable && self.was_its_volume && view.suspicion(self.volume).is_none() {
-            Box::pin(std::future::ready(Ok(())))
-        } else {
-            fail()
-        }
+        ready((is_durable && self.was_its_volume && view.suspicion(self.volume).is_none()).ok_or(ExportError::Io))
     }
 
     fn read(&self, _: u64, _: u32) -> Outcome<Vec<ReadPiece>> {
-        fail()
+        ready(Err(ExportError::Io))
     }
 
     fn write(&self, _: u64, _: Buf, _: bool) -> Outcome<()> {
-        fail()
+        ready(Err(ExportError::Io))
     }
 
     fn trim(&self, _: u64, _: u64, _: bool) -> Outcome<()> {
-        fail()
+        ready(Err(ExportError::Io))
     }
 
     fn zero(&self, _: u64, _: u64, _: bool, _: bool) -> Outcome<()> {
-        fail()
+        ready(Err(ExportError::Io))
     }
 
     fn status(&self, _: u64, _: u64, _: usize) -> Outcome<Vec<StatusExtent>> {
-        fail()
+        ready(Err(ExportError::Io))
     }
 }

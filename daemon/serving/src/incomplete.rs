@@ -1,14 +1,12 @@
 //! The writers of incomplete volumes: only they may open them (docs/design/ownership.md#incomplete-volumes).
 
-use crate::lock;
 use raft_meta::MetaState;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::time::Duration;
 use xsan_api::{TOKEN_SEPARATOR, command};
 use xsan_cluster::{Member, replicas};
-use xsan_env::Moment;
 use xsan_env::process::Process;
+use xsan_env::{Moment, Mutex};
 use xsan_gateway::OpenError;
 
 /// How long a client waits for the newest metadata before it is refused.
@@ -25,7 +23,7 @@ pub(crate) struct Writers(Mutex<BTreeMap<u64, (Option<Process>, Moment)>>);
 
 impl Writers {
     pub fn expect(&self, token: u64, process: Option<&str>, now: Moment) {
-        let mut writers = lock(&self.0);
+        let mut writers = self.0.lock();
         if writers.len() < WRITERS_MAX || writers.contains_key(&token) {
             writers.insert(token, (process.and_then(Process::parse), now));
         }
@@ -33,7 +31,7 @@ impl Writers {
 
     /// The tokens of the writers that are running. The others are forgotten.
     pub fn running(&self, view: &MetaState, now: Moment) -> BTreeSet<u64> {
-        let mut writers = lock(&self.0);
+        let mut writers = self.0.lock();
         writers.retain(|token, (process, at)| {
             let is_recent = now.since(*at) < EXPECTED_FOR;
             let has_mark = || view.incomplete.values().any(|mark| mark.token == *token);

@@ -21,7 +21,7 @@
 //! | `ownership` | claims and handovers between hosts |
 //! | `remote`, `routine` | reads and operations that go to the owner, and follow the volume when it moves |
 //! | `read_only` | sessions of clients that may not write |
-//! | [`standby`], [`group_snapshot`], [`addresses`] | live migration, snapshots of several volumes, service addresses |
+//! | `standby`, `group_snapshot`, [`addresses`] | live migration, snapshots of several volumes, service addresses |
 //! | `service` | [`Serving`], with the administrative operations |
 #![forbid(unsafe_code)]
 
@@ -33,7 +33,7 @@ pub mod data_loss;
 pub mod departure;
 pub mod export;
 mod fenced;
-pub mod group_snapshot;
+mod group_snapshot;
 pub mod guard;
 mod incomplete;
 pub mod lease;
@@ -49,10 +49,10 @@ mod routine;
 mod service;
 pub mod snapshots;
 pub mod sources;
-pub mod standby;
+mod standby;
+#[cfg(test)]
+mod testing;
 pub mod volumes;
 
 pub use service::Serving;
 pub use volumes::VolumeManager;
-
-use xsan_env::lock;

@@ -1,12 +1,11 @@
 //! Opens the pools of a process, and keeps their maps current with the metadata and the state of the devices.
 
 use crate::cold_tier::{BucketOpener, ColdTiers};
-use crate::lock;
 use crate::power_cut::Witness;
 use crate::volumes::{VolumeCursor, VolumeManager};
-use raft_meta::{Consensus, MetaState};
+use raft_meta::MetaState;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_cluster::ClusterError;
@@ -15,7 +14,7 @@ use xsan_cluster::maps::{Maps, stand_ins};
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::TierReport;
 use xsan_cluster::reserve;
-use xsan_env::{BufPool, Env, Registry};
+use xsan_env::{BufPool, Env, Mutex, Registry};
 use xsan_placement::DeviceState;
 use xsan_pool::{Loads, News, Pool, PoolConfig, WorkLimits};
 use xsan_types::{DeviceId, Incarnation, NodeId, PoolId};
@@ -89,7 +88,7 @@ impl Pools {
     /// # Errors
     /// A map is invalid for its pool.
     pub fn follow(&self, view: &MetaState) -> Result<(), ClusterError> {
-        let _following = lock(&self.following);
+        let _following = self.following.lock();
         let Some(revisions) = self.maps.revise(view) else { return Ok(()) };
         self.volumes.findings().follow(view);
         self.volumes.findings().renew(view, &revisions);
@@ -120,7 +119,7 @@ impl Pools {
 
     /// Tells the pools and volumes which devices are about to stop: those in maintenance mode, and those `announced` now or earlier.
     pub(crate) fn follow_departures(&self, announced: impl IntoIterator<Item = (DeviceId, Incarnation)>) {
-        let mut stopping = lock(&self.stopping);
+        let mut stopping = self.stopping.lock();
         stopping.extend(announced);
         stopping.retain(|device, incarnation| self.maps.last_seen(*device) == Some(*incarnation));
         let view = self.volumes.view();
@@ -182,12 +181,12 @@ fn log_failure(outcome: Result<(), ClusterError>) {
 }
 
 /// Follows the metadata until it ends.
-pub async fn follow(pools: Arc<Pools>, meta: Arc<dyn Consensus>) {
-    let mut applied = meta.subscribe();
+pub async fn follow(pools: Arc<Pools>) {
+    let mut applied = pools.volumes.meta().subscribe();
     let (mut followed, mut cursor) = (None, VolumeCursor::default());
     loop {
         applied.borrow_and_update();
-        let view = meta.view();
+        let view = pools.volumes.view();
         let modes: Vec<_> = view.pools.keys().map(|&pool| stand_ins(&view, pool)).collect();
         let unshared: Vec<_> = view.tiers.keys().map(|&pool| Unshared::of(&view, pool)).collect();
         let map = (view.epoch, view.version(), modes, view.tiers.clone(), unshared);
@@ -196,14 +195,11 @@ pub async fn follow(pools: Arc<Pools>, meta: Arc<dyn Consensus>) {
             log_failure(pools.follow(&view));
             pools.poll_soon();
         }
-        pools
-            .volumes
-            .pools()
-            .all()
-            .values()
-            .for_each(|pool| pool.set_fill_percent(reserve::fill_percent(&view, pool.id())));
+        for pool in pools.volumes.pools().all().values() {
+            pool.set_fill_percent(reserve::fill_percent(&view, pool.id()));
+        }
         pools.follow_departures([]);
-        pools.volumes.follow_changes(&mut cursor, &view);
+        pools.volumes.changed(&mut cursor, &view).iter().for_each(|attached| pools.volumes.follow(attached, &view));
         if applied.changed().await.is_err() {
             return;
         }

@@ -146,8 +146,8 @@ fn extent(view: &MetaState, volume: &Volume, members: &[SetMember], witnesses: &
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_meta::{AckPolicy, Command, NodeState};
-    use xsan_types::{ClusterId, PoolId, Scheme, VolumeId};
+    use raft_meta::{Command, NodeState};
+    use xsan_types::VolumeId;
 
     /// The incarnations of device 1 in the journal set, and after its host's power loss.
     const BEFORE: Incarnation = Incarnation(10);
@@ -155,34 +155,18 @@ mod tests {
 
     /// `witnesses`: each with its running time in seconds, and the incarnation under which it first saw device 1.
     fn is_proven(member: Incarnation, witnesses: &[(u32, u64, Incarnation)]) -> bool {
-        is_proven_for(Scheme::rs(2, 1).expect("a scheme"), 4, member, witnesses)
+        is_proven_for("rs(2,1)", 4, member, witnesses)
     }
 
     /// The same for another scheme, when only the first hosts of four are `online`.
-    fn is_proven_for(scheme: Scheme, online: u32, member: Incarnation, witnesses: &[(u32, u64, Incarnation)]) -> bool {
-        let mut view = MetaState::new(ClusterId(1), false);
-        let name = |text: &str| text.parse::<raft_meta::Name>().expect("a name");
-        for number in 1..=4 {
-            let (host, node, device) = (name(&format!("h{number}")), NodeId(number), DeviceId(number.into()));
-            view.apply(&Command::AddNode { name: host.clone(), host, rack: None, zone: None }).expect("added");
-            view.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
-            let state = if number <= online { NodeState::Up } else { NodeState::Down };
-            view.apply(&Command::SetNodeState { node, state }).expect("set");
+    fn is_proven_for(scheme: &str, online: u32, member: Incarnation, witnesses: &[(u32, u64, Incarnation)]) -> bool {
+        let mut view = crate::testing::cluster(4, scheme);
+        for node in (online + 1..=4).map(NodeId) {
+            view.apply(&Command::SetNodeState { node, state: NodeState::Down }).expect("set");
         }
-        let ack = AckPolicy::Replicated;
-        let pool = Command::CreatePool { name: name("p"), scheme, failure_domain: None, pg_count: Some(4), ack };
-        view.apply(&pool).expect("a pool");
-        view.apply(&Command::CreateVolume { name: name("v"), pool: PoolId(1), size: 4096, ack: None })
-            .expect("created");
         let testimony = |&(node, seconds, seen): &(u32, u64, Incarnation)| {
-            (
-                NodeId(node),
-                Testimony {
-                    running_millis: seconds * 1000,
-                    own: vec![DeviceId(node.into())],
-                    first_seen: vec![(DeviceId(1), seen)],
-                },
-            )
+            let (own, first_seen) = (vec![DeviceId(node.into())], vec![(DeviceId(1), seen)]);
+            (NodeId(node), Testimony { running_millis: seconds * 1000, own, first_seen })
         };
         let members = [SetMember { device: DeviceId(1), incarnation: member }];
         extent(&view, &view.volumes[&VolumeId(1)], &members, &witnesses.iter().map(testimony).collect())
@@ -200,7 +184,7 @@ mod tests {
 
     #[test]
     fn two_witnesses_are_enough_for_three_replicas_only_if_no_other_host_is_online() {
-        let (scheme, two) = (Scheme::replica(3).expect("a scheme"), [(1, 20, AFTER), (2, 20, AFTER)]);
+        let (scheme, two) = ("replica(3)", [(1, 20, AFTER), (2, 20, AFTER)]);
         assert_eq!([2, 3].map(|online| is_proven_for(scheme, online, BEFORE, &two)), [true, false]);
         assert!(!is_proven_for(scheme, 1, BEFORE, &two[..1]));
     }

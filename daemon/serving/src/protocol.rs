@@ -1,23 +1,18 @@
 //! The requests that hosts send to the owner of a volume (docs/design/ownership.md#owners). Fields are added, never changed.
 
 use crate::data_loss::KnownLoss;
-use raft_meta::{ClientId, MetaState, Volume};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::time::Duration;
 use xsan_api::{DisconnectedClient, Unreadable, kind_name};
 use xsan_cluster::rpc::{Operation, Request};
 use xsan_cluster::{ClusterError, request};
-use xsan_types::{ErrorKind, NodeId, VolumeId};
+use xsan_types::{ErrorKind, VolumeId};
 use xsan_wire::Class;
-
-/// The reason for failing a request that reached a former owner.
-const MOVED: &str = "the volume has just moved to another node; try again";
 
 /// The error for a request that reached a former owner.
 pub(crate) fn moved() -> ClusterError {
-    failure(MOVED.into(), Some(kind_name(ErrorKind::Fenced)))
+    failure("the volume has just moved to another node; try again".into(), Some(kind_name(ErrorKind::Fenced)))
 }
 
 /// The error that a response describes. One without a `kind` is invalid.
@@ -33,22 +28,20 @@ pub(crate) fn failure(message: String, kind: Option<&str>) -> ClusterError {
     }
 }
 
-fn describe(error: &ClusterError) -> (String, Option<String>) {
-    (error.to_string(), Some(kind_name(error.kind()).to_owned()))
+fn kind_of(error: &ClusterError) -> Option<String> {
+    Some(kind_name(error.kind()).to_owned())
 }
 
 /// Writes a checkpoint while guests continue, so that a following handover or snapshot is short.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Prepare {
-    /// The volume.
+pub(crate) struct Prepare {
     pub volume: VolumeId,
 }
 request!(Prepare -> Reply);
 
 /// Hands the volume over to the sender.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Release {
-    /// The volume.
+pub(crate) struct Release {
     pub volume: VolumeId,
     /// Whether to disconnect its clients instead of refusing.
     pub force: bool,
@@ -63,8 +56,7 @@ request!(Release -> Reply);
 
 /// Asks the receiver to become the owner of a volume that has a service address.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Serve {
-    /// The volume.
+pub(crate) struct Serve {
     pub volume: VolumeId,
 }
 request!(Serve -> Reply);
@@ -77,7 +69,6 @@ pub struct ChangeSize {
     /// The new size in bytes.
     pub size: u64,
     /// A larger volume keeps its size. A later request may have overtaken this one.
-    #[serde(default)]
     pub only_grows: bool,
 }
 
@@ -117,16 +108,14 @@ pub(crate) enum GuardedReply {
 
 /// Closes the connections of the volume's clients, so that they reconnect.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Reconnect {
-    /// The volume.
+pub(crate) struct Reconnect {
     pub volume: VolumeId,
 }
 request!(Reconnect -> Reply);
 
 /// Returns the receiver's clients of a volume. Any host can have some, so it goes to all.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Clients {
-    /// The volume.
+pub(crate) struct Clients {
     pub volume: VolumeId,
     /// What else the receiver does.
     pub action: ClientsAction,
@@ -136,7 +125,7 @@ request!(Clients -> KnownClients);
 /// The effect of a [`Clients`] request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ClientsAction {
+pub(crate) enum ClientsAction {
     /// None.
     List,
     /// Releases disconnected clients. The response lists only those.
@@ -155,65 +144,23 @@ pub enum ClientsAction {
 
 /// The response to [`Clients`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct KnownClients {
+pub(crate) struct KnownClients {
     /// The number of connections.
     pub connected: usize,
     /// The clients that have none.
     pub disconnected: Vec<DisconnectedClient>,
 }
 
-/// How long a host may take to respond to [`Clients`].
-pub(crate) const RESPOND_WITHIN: Duration = Duration::from_secs(3);
-
-/// The responses of all hosts to [`Clients`].
-pub(crate) struct Responses {
-    pub known: KnownClients,
-    /// The nodes that have responded, including this one.
-    pub responded: BTreeSet<NodeId>,
-    /// The recorded clients of the hosts that did not respond.
-    pub unreported: Vec<(ClientId, DisconnectedClient)>,
-}
-
-impl Responses {
-    /// Fails with `in_use` of the number of connected clients, or if there are disconnected ones.
-    pub fn refuse_clients(
-        self,
-        view: &MetaState,
-        volume: &Volume,
-        in_use: impl FnOnce(usize) -> ClusterError,
-    ) -> Result<(), ClusterError> {
-        if self.known.connected > 0 {
-            Err(in_use(self.known.connected))
-        } else {
-            self.refuse_disconnected(view, volume)
-        }
-    }
-
-    pub fn refuse_disconnected(self, view: &MetaState, volume: &Volume) -> Result<(), ClusterError> {
-        let mut clients = self.known.disconnected;
-        clients.extend(self.unreported.into_iter().map(|(_, client)| client));
-        let devices = xsan_cluster::mapped::devices(view, volume.id);
-        clients.retain(|client| !client.has_snapshot_among(&devices));
-        if clients.is_empty() {
-            Ok(())
-        } else {
-            Err(ClusterError::Disconnected { name: volume.name.to_string(), clients })
-        }
-    }
-}
-
 /// Pins a checkpoint: a snapshot that has no name yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Pin {
-    /// The volume.
+pub(crate) struct Pin {
     pub volume: VolumeId,
 }
 request!(Pin -> Pinned);
 
 /// Returns the bytes that only one snapshot holds, by the number of that snapshot's root segment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct SnapshotSpace {
-    /// The volume.
+pub(crate) struct SnapshotSpace {
     pub volume: VolumeId,
 }
 request!(SnapshotSpace -> BTreeMap<u64, u64>);
@@ -228,8 +175,7 @@ request!(IsUnchanged -> bool);
 
 /// Performs one step of a group snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct HoldVolume {
-    /// The volume.
+pub(crate) struct HoldVolume {
     pub volume: VolumeId,
     /// A random number that identifies this volume and attempt.
     pub ticket: u64,
@@ -249,16 +195,14 @@ impl HoldVolume {
 
 /// Returns the ranges that are known to be lost.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Lost {
-    /// The volume.
+pub(crate) struct Lost {
     pub volume: VolumeId,
 }
 request!(Lost -> KnownLoss);
 
 /// Reads the volume for a short time, and returns the ranges that cannot be read.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct FindUnreadable {
-    /// The volume.
+pub(crate) struct FindUnreadable {
     pub volume: VolumeId,
     /// The offset of the first byte.
     pub from: u64,
@@ -267,8 +211,7 @@ request!(FindUnreadable -> Result<Unreadable, String>);
 
 /// Returns the allocation map for a client of another host: the length of each extent, and whether it is a hole.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Allocation {
-    /// The volume.
+pub(crate) struct Allocation {
     pub volume: VolumeId,
     /// The offset in bytes.
     pub offset: u64,
@@ -281,8 +224,7 @@ request!(Allocation -> Vec<(u64, bool)>);
 
 /// Reads for a client of another host. The response is the data itself, not JSON. It is empty if the data is unreadable.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Read {
-    /// The volume.
+pub(crate) struct Read {
     pub volume: VolumeId,
     /// The offset in bytes.
     pub offset: u64,
@@ -318,9 +260,7 @@ pub enum Reply {
 impl Reply {
     /// Like `from`, but keeps the kind of the error.
     pub(crate) fn of(result: Result<(), ClusterError>) -> Self {
-        result
-            .map_err(|error| describe(&error))
-            .map_or_else(|(message, kind)| Self::Failed { message, kind }, |()| Self::Done)
+        result.map_or_else(|error| Self::Failed { message: error.to_string(), kind: kind_of(&error) }, |()| Self::Done)
     }
 }
 
@@ -333,7 +273,7 @@ impl<T, E: Display> From<Result<T, E>> for Reply {
 /// The response to [`Pin`] and [`HoldVolume`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Pinned {
+pub(crate) enum Pinned {
     /// The number of the segment that holds the pinned root; 0 for a step that pins nothing.
     Root(u64),
     /// It failed.
@@ -347,11 +287,8 @@ pub enum Pinned {
 }
 
 impl Pinned {
-    /// Like `from`, but keeps the kind of the error.
     pub(crate) fn of(result: Result<u64, ClusterError>) -> Self {
-        result
-            .map_err(|error| describe(&error))
-            .map_or_else(|(message, kind)| Self::Failed { message, kind }, Self::Root)
+        result.map_or_else(|error| Self::Failed { message: error.to_string(), kind: kind_of(&error) }, Self::Root)
     }
 
     /// The inverse of [`Pinned::of`].
@@ -360,12 +297,6 @@ impl Pinned {
             Self::Root(root) => Ok(root),
             Self::Failed { message, kind } => Err(failure(message, kind.as_deref())),
         }
-    }
-}
-
-impl<E: Display> From<Result<u64, E>> for Pinned {
-    fn from(result: Result<u64, E>) -> Self {
-        result.map_or_else(|error| Self::Failed { message: error.to_string(), kind: None }, Self::Root)
     }
 }
 

@@ -1,17 +1,17 @@
 //! The session of a client that may not write. It does not keep its volume on this node: each request goes to wherever
 //! the volume is served, so the client does not notice when a guest takes it.
 
-use crate::export::{Outcome, VolumeExport, export_key};
-use crate::lock;
+use crate::export::{VolumeExport, export_key};
 use crate::ownership::{Demand, Ownership, POLL_EVERY};
 use crate::protocol::Allocation;
 use crate::volumes::{Attached, may_read_cold_data};
 use crate::{remote, routine};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, Env};
-use xsan_gateway::{Export, ExportError, ExportInfo, ReadPiece, StatusExtent, Transport};
+use xsan_env::{Env, Mutex};
+use xsan_gateway::export::ready;
+use xsan_gateway::{Export, ExportError, ExportInfo, Outcome, ReadPiece, StatusExtent, Transport};
 use xsan_types::{ErrorKind, VolumeId};
 
 /// How long a request is retried.
@@ -19,7 +19,6 @@ const RETRY_FOR: Duration = Duration::from_secs(60);
 /// How long requests fail before the volume is opened here. A guest to which it is moving records itself within this time.
 const OPEN_AFTER: Duration = Duration::from_secs(1);
 
-/// The gateway refuses its changes.
 pub(crate) struct ReadOnlyExport(Arc<Session>);
 
 struct Session {
@@ -40,7 +39,7 @@ impl ReadOnlyExport {
 
 impl Session {
     fn here(&self) -> Option<VolumeExport> {
-        let mut here = lock(&self.here);
+        let mut here = self.here.lock();
         let attached = here.upgrade().or_else(|| self.ownership.served(self.volume))?;
         *here = Arc::downgrade(&attached);
         Some(VolumeExport::for_reader(attached, self.transport))
@@ -65,7 +64,7 @@ impl Session {
             if let Some(outcome) = outcome {
                 return outcome;
             }
-            *lock(&self.here) = Weak::new();
+            *self.here.lock() = Weak::new();
             let view = member.view();
             if view.volume(volume).is_none() || view.is_trashed(volume) {
                 return Err(ExportError::Moved);
@@ -86,10 +85,6 @@ impl Session {
         tracing::warn!(%volume, "no node serves the volume of a read-only client");
         Err(ExportError::Unavailable)
     }
-}
-
-fn refuse() -> Outcome<()> {
-    Box::pin(std::future::ready(Err(ExportError::ReadOnly)))
 }
 
 impl Export for ReadOnlyExport {
@@ -133,18 +128,6 @@ impl Export for ReadOnlyExport {
     }
 
     fn flush(&self) -> Outcome<()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn write(&self, _: u64, _: Buf, _: bool) -> Outcome<()> {
-        refuse()
-    }
-
-    fn trim(&self, _: u64, _: u64, _: bool) -> Outcome<()> {
-        refuse()
-    }
-
-    fn zero(&self, _: u64, _: u64, _: bool, _: bool) -> Outcome<()> {
-        refuse()
+        ready(Ok(()))
     }
 }

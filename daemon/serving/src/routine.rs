@@ -58,7 +58,7 @@ pub(crate) async fn open(
 ) -> Result<Arc<Attached>, ClusterError> {
     let env = &ownership.member.env;
     // Otherwise callers that give up would queue one attempt each.
-    while ownership.phase(id).is_some() {
+    while ownership.phases.of(id).is_some() {
         env.sleep(POLL_EVERY).await;
     }
     let (ownership, (sender, opened)) = (Arc::clone(ownership), tokio::sync::oneshot::channel());

@@ -68,35 +68,10 @@ impl Timers {
     }
 }
 
-/// What schedules follow.
-#[derive(Clone)]
-pub(crate) enum Clock {
-    Own(Env),
-    Cluster(Member),
-}
-
-impl Clock {
-    fn millis(&self) -> u64 {
-        match self {
-            Self::Own(env) => env.wall_millis(),
-            Self::Cluster(member) => member.time().millis,
-        }
-    }
-
-    async fn recorded_time(&self) -> Result<ClusterTime, ClusterError> {
-        match self {
-            Self::Own(env) => Ok(ClusterTime::of_clock(env.wall_millis())),
-            Self::Cluster(member) => member.recorded_time().await,
-        }
-    }
-}
-
-/// Performs that work for the attached volumes by the clock of this process alone, until it is aborted.
-pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
-    follow_with(env.clone(), Clock::Own(env), volumes, meta).await;
-}
-
-pub(crate) async fn follow_with(env: Env, clock: Clock, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
+/// Performs that work for the attached volumes, until it is aborted. Schedules follow the time of the `cluster`, or without one
+/// the clock of this process.
+pub async fn follow(volumes: VolumeManager, cluster: Option<Member>) {
+    let (env, meta) = (volumes.env(), volumes.meta());
     let (mut applied, mut arrivals) = (meta.subscribe(), volumes.arrivals());
     let (mut cursor, mut timers) = (VolumeCursor::default(), Timers::default());
     loop {
@@ -109,17 +84,17 @@ pub(crate) async fn follow_with(env: Env, clock: Clock, volumes: VolumeManager, 
             attached.volume.keep_warm(!view.readers_of(attached.id).is_empty());
             let (roots, mut next) = attached.pins.take_unneeded(&view, attached.id, now);
             if !roots.is_empty() {
-                release_pins(&env, &attached, roots);
+                release_pins(env, &attached, roots);
             }
             let is_skipped =
                 attached.is_for_repair() || view.incomplete(attached.id).is_some() || view.is_replica(attached.id);
             let is_skipped = is_skipped || xsan_cluster::sources::job_of(&view, attached.id).is_some();
             if let Some(schedule) = view.schedules.get(&attached.id).filter(|_| !is_skipped) {
-                let due = run_schedule(&env, &clock, &volumes, &attached, *schedule, &meta);
+                let due = run_schedule(&volumes, &cluster, &attached, *schedule);
                 next = next.into_iter().chain([now.after(due)]).min();
             }
             if view.is_clone(attached.id) {
-                follow_clone(&env, &attached, &view, &meta);
+                follow_clone(env, &attached, &view, meta);
             }
             timers.set(attached.id, next);
         }
@@ -153,24 +128,22 @@ fn release_pins(env: &Env, attached: &Arc<Attached>, roots: Vec<u64>) {
 
 /// Starts the next scheduled snapshot if it is due. Returns when to check again.
 fn run_schedule(
-    env: &Env,
-    clock: &Clock,
     volumes: &VolumeManager,
+    cluster: &Option<Member>,
     attached: &Arc<Attached>,
     schedule: Schedule,
-    meta: &Arc<dyn Consensus>,
 ) -> Duration {
-    let due = due_in(&schedule, &snapshots_of(&volumes.view(), attached.id), clock.millis());
+    let now_millis = cluster.as_ref().map_or_else(|| volumes.env().wall_millis(), |member| member.time().millis);
+    let due = due_in(&schedule, &snapshots_of(&volumes.view(), attached.id), now_millis);
     if due > 0 {
         return Duration::from_millis(due);
     }
     if !attached.snapshot_tasks.is_creating.swap(true, Ordering::Relaxed) {
-        let (env, volumes, attached, meta) = (env.clone(), volumes.clone(), Arc::clone(attached), Arc::clone(meta));
-        let clock = clock.clone();
-        drop(env.clone().spawn("created a scheduled snapshot", async move {
-            if let Err(error) = snapshot_on_schedule(&env, &clock, &volumes, &attached, schedule, &*meta).await {
+        let (env, volumes, cluster, attached) = (volumes.env(), volumes.clone(), cluster.clone(), Arc::clone(attached));
+        drop(env.spawn("scheduled snapshot", async move {
+            if let Err(error) = snapshot_on_schedule(&volumes, &cluster, &attached, schedule).await {
                 tracing::warn!(volume = attached.name(), %error, "cannot create a scheduled snapshot; will retry");
-                env.sleep(RETRY_AFTER).await;
+                volumes.env().sleep(RETRY_AFTER).await;
             }
             attached.snapshot_tasks.is_creating.store(false, Ordering::Relaxed);
         }));
@@ -184,22 +157,26 @@ fn snapshots_of(view: &MetaState, volume: VolumeId) -> Vec<Snapshot> {
 }
 
 async fn snapshot_on_schedule(
-    env: &Env,
-    clock: &Clock,
     volumes: &VolumeManager,
-    attached: &Arc<Attached>,
+    cluster: &Option<Member>,
+    attached: &Attached,
     schedule: Schedule,
-    meta: &dyn Consensus,
 ) -> Result<(), ClusterError> {
-    let volume = attached.id;
+    let (volume, meta) = (attached.id, volumes.meta());
+    let recorded_time = || async {
+        match cluster {
+            Some(member) => member.recorded_time().await,
+            None => Ok(ClusterTime::of_clock(volumes.env().wall_millis())),
+        }
+    };
     let is_due = |time: &ClusterTime| due_in(&schedule, &snapshots_of(&meta.view(), volume), time.millis) == 0;
     // The clocks that this host knows may disagree with the leader's time.
-    if !is_due(&clock.recorded_time().await?) {
+    if !is_due(&recorded_time().await?) {
         return Ok(());
     }
-    let pin = attached.pin(env).await?;
+    let pin = attached.pin().await?;
     // Taken after the pin, so that the content is no newer than the name says.
-    let time = clock.recorded_time().await?;
+    let time = recorded_time().await?;
     if !is_due(&time) {
         // A pin without a name is released.
         return Ok(());

@@ -2,27 +2,26 @@
 //! host still serves it. Reads are forwarded to the owner, until the first write or the end of the source moves the volume here.
 
 use crate::attachments::{cluster_address, local_identity};
-use crate::export::{Outcome, VolumeExport, export_key, volume_info};
-use crate::lock;
+use crate::export::{VolumeExport, export_key, volume_info};
 use crate::ownership::{Demand, Ownership};
-pub use crate::remote::read;
 use crate::remote::read_at_owner;
 use crate::volumes::{Attached, may_read_cold_data};
 use raft_meta::MetaState;
 use raft_meta::fences::{ADDRESS_PREFIX, Fenced};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, Env, Moment};
-use xsan_gateway::{Export, ExportError, ExportInfo, ReadPiece, StatusExtent, Transport};
-use xsan_types::{ErrorKind, NodeId, VolumeId};
+use xsan_env::{Buf, Env, Moment, Mutex};
+use xsan_gateway::export::ready;
+use xsan_gateway::{Export, ExportError, ExportInfo, Outcome, ReadPiece, StatusExtent, Transport};
+use xsan_types::{ErrorKind, VolumeId};
 
 /// How long a grant allows clients to connect.
-pub const OPEN_WITHIN: Duration = Duration::from_secs(600);
+const OPEN_WITHIN: Duration = Duration::from_secs(600);
 /// How long the owner may take for one request.
 const READ_WITHIN: Duration = Duration::from_secs(2);
 /// How long a read is retried.
@@ -36,7 +35,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Permission to open a volume here while another node serves it, and to move it here once.
 #[derive(Debug)]
-pub struct Grant {
+struct Grant {
     since: Moment,
     is_used: AtomicBool,
     /// The volume's fenced clients when it was given. A later fence may concern its sessions, and ends it.
@@ -69,7 +68,7 @@ impl Standby {
         self.unfence_this_host(volume).await?;
         let fenced = Fenced::of(&member.view(), volume).ok();
         let grant = Grant { since: member.env.now(), is_used: AtomicBool::new(false), fenced };
-        lock(&self.grants).insert(volume, Arc::new(grant));
+        self.grants.lock().insert(volume, Arc::new(grant));
         Ok(())
     }
 
@@ -83,25 +82,23 @@ impl Standby {
         if own.is_empty() {
             return Ok(());
         }
-        member
-            .transact(|view, records| Ok(records.unfence(view, volume, |it| own.iter().any(|own| own == it))))
-            .await
-            .map(drop)
+        let is_own = |fence: &str| own.iter().any(|own| own == fence);
+        member.transact(|view, records| Ok(records.unfence(view, volume, is_own))).await.map(drop)
     }
 
     /// Admits no further clients. An open session may be a guest that has migrated, and has not written yet.
     pub fn withdraw(&self, volume: VolumeId) {
-        if lock(&self.grants).remove(&volume).is_some() {
+        if self.grants.lock().remove(&volume).is_some() {
             tracing::info!(%volume, "no longer on standby for a live migration");
         }
     }
 
     /// Opens a session on a volume that another node serves, if that was granted.
     pub fn open(self: &Arc<Self>, name: &str, transport: Transport) -> Option<Arc<dyn Export>> {
-        let (view, now) = (self.ownership.member.view(), self.ownership.member.env.now());
+        let view = self.ownership.member.view();
         let volume = view.volume_named(name)?.id;
-        let mut grants = lock(&self.grants);
-        grants.retain(|id, grant| now.since(grant.since) < OPEN_WITHIN && !grant.is_fenced(&view, *id));
+        let mut grants = self.grants.lock();
+        grants.retain(|id, grant| self.is_valid(*id, grant));
         let grant = Arc::clone(grants.get(&volume)?);
         // Until the volume is here, a flush does not cover the writes of other connections.
         let info = ExportInfo { multi_conn: false, ..volume_info(&view, name, transport)? };
@@ -114,16 +111,18 @@ impl Standby {
 
     /// Whether a live migration of the volume to this node is expected.
     pub fn is_granted(&self, volume: VolumeId) -> bool {
-        let (view, now) = (self.ownership.member.view(), self.ownership.member.env.now());
-        lock(&self.grants)
-            .get(&volume)
-            .is_some_and(|it| now.since(it.since) < OPEN_WITHIN && !it.is_fenced(&view, volume))
+        self.grants.lock().get(&volume).is_some_and(|grant| self.is_valid(volume, grant))
+    }
+
+    fn is_valid(&self, volume: VolumeId, grant: &Grant) -> bool {
+        let member = &self.ownership.member;
+        member.env.now().since(grant.since) < OPEN_WITHIN && !grant.is_fenced(&member.view(), volume)
     }
 }
 
 /// A client's session on a volume that another node served when it was opened. It is dropped when the connection ends, although
 /// its requests may still be running.
-pub struct StandbyExport(Arc<Session>);
+struct StandbyExport(Arc<Session>);
 
 impl Drop for StandbyExport {
     fn drop(&mut self) {
@@ -147,10 +146,6 @@ struct Session {
 impl Session {
     fn member(&self) -> &Member {
         &self.standby.ownership.member
-    }
-
-    fn owner(&self) -> Option<NodeId> {
-        self.standby.ownership.other_owner(&self.member().view(), self.volume)
     }
 
     fn has_ended(&self) -> bool {
@@ -196,7 +191,7 @@ impl Session {
     fn serve(&self, attached: Arc<Attached>) -> Result<VolumeExport, ClusterError> {
         self.end_if_fenced(&self.member().view())?;
         self.grant.is_used.store(true, Ordering::Relaxed);
-        let mut grants = lock(&self.standby.grants);
+        let mut grants = self.standby.grants.lock();
         if grants.get(&self.volume).is_some_and(|grant| Arc::ptr_eq(grant, &self.grant)) {
             grants.remove(&self.volume);
         }
@@ -229,7 +224,7 @@ impl Session {
                 return read;
             }
             let failing_for = env.now().since(since);
-            let is_served = self.owner().is_some();
+            let is_served = self.standby.ownership.other_owner(&self.member().view(), self.volume).is_some();
             if is_served && failing_for < ASK_AFTER {
                 env.sleep(RETRY_AFTER).await;
                 continue;
@@ -239,11 +234,8 @@ impl Session {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Err(ExportError::Moved),
                 Err(error) if failing_for > READ_FOR => {
                     tracing::warn!(volume = %self.volume, %error, "a standby read failed");
-                    return Err(if error.kind() == ErrorKind::Corrupt {
-                        ExportError::Io
-                    } else {
-                        ExportError::Unavailable
-                    });
+                    let is_lost = error.kind() == ErrorKind::Corrupt;
+                    return Err(if is_lost { ExportError::Io } else { ExportError::Unavailable });
                 }
                 Err(_) => env.sleep(RETRY_AFTER).await,
             }
@@ -306,7 +298,7 @@ impl Export for StandbyExport {
     }
 
     fn prepare_change(&self) -> Outcome<()> {
-        self.change(|_| Box::pin(std::future::ready(Ok(()))))
+        self.change(|_| ready(Ok(())))
     }
 
     fn info(&self) -> ExportInfo {
@@ -326,11 +318,8 @@ impl Export for StandbyExport {
     }
 
     fn flush(&self) -> Outcome<()> {
-        match self.0.here.get() {
-            Some(here) => here.flush(),
-            // This session has written nothing yet.
-            None => Box::pin(std::future::ready(Ok(()))),
-        }
+        // Until the volume is here, this session has written nothing.
+        self.0.here.get().map_or_else(|| ready(Ok(())), VolumeExport::flush)
     }
 
     fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
@@ -344,7 +333,7 @@ impl Export for StandbyExport {
     fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {
         match self.0.here.get() {
             Some(here) => here.status(offset, length, extents_max),
-            None => Box::pin(std::future::ready(Ok(vec![StatusExtent { length, hole: false, zero: false }]))),
+            None => ready(Ok(vec![StatusExtent { length, hole: false, zero: false }])),
         }
     }
 }

@@ -1,19 +1,18 @@
-//! One connection from greeting to end: option haggling, the upgrade to TLS, the place on the export (P12), the
+//! One connection from greeting to end: the negotiation of options, the upgrade to TLS, the place on the export (P12), the
 //! transmission, and what must happen after it. Owner: the connection's task.
 //!
 //! The handshake reads exactly the bytes of one option at a time: nothing sent in clear text can be taken for something
 //! that came over TLS. Against abuse it is bounded in time, in options and in bytes ([`crate::Limits`]).
 
-use super::handshake::{Absent, Handshake, InfoQuery, Step, greeting};
+use super::handshake::{Handshake, Step, greeting};
 use super::proto::{OPTION_HEADER_BYTES, OptionHeader, info, option};
-use super::transmission::{End, Terms, Transmission};
+use super::transmission::{End, Terms, Transmission, finish};
 use crate::export::{Export, ExportInfo, OpenError};
 use crate::server::Shared;
-use crate::sessions::{Guard, Order};
+use crate::sessions::{Closed, Guard};
 use crate::tls::Tls;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio_rustls::TlsAcceptor;
@@ -32,12 +31,9 @@ const GOODBYE_FOR: Duration = Duration::from_secs(2);
 /// Pause between two attempts to open an export that cannot be served yet.
 const OPEN_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// The connection ends here; nothing is left to do for it.
-struct Closed;
-
-/// What the haggling led to.
+/// The result of the negotiation.
 enum Agreed {
-    /// Do the TLS handshake, then haggle on.
+    /// Do the TLS handshake, then continue.
     StartTls,
     /// Serve this export.
     Serve(Arc<dyn Export>, Terms),
@@ -56,7 +52,7 @@ enum Channel<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Negotiated<S> {
-    async fn transmit(self, shared: &Arc<Shared>, guard: &Arc<Guard>) {
+    async fn transmit(self, shared: &Shared, guard: &Arc<Guard>) {
         match self.channel {
             Channel::Plain(stream) => transmit(shared, stream, self.export, self.terms, guard).await,
             Channel::Tls(stream) => transmit(shared, *stream, self.export, self.terms, guard).await,
@@ -65,7 +61,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Negotiated<S> {
 }
 
 /// Serves one connection to its end. Returns when its last request is finished or dropped.
-pub(crate) async fn serve<S>(shared: &Arc<Shared>, stream: S, tls: &Tls, guard: Arc<Guard>)
+pub(crate) async fn serve<S>(shared: &Shared, stream: S, tls: &Tls, guard: Arc<Guard>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
@@ -81,26 +77,26 @@ pub(crate) async fn serve_on_worker(shared: Arc<Shared>, stream: Stream, tls: Tl
     worker.run("nbd connection", async move { connection.transmit(&shared, &guard).await }).await;
 }
 
-async fn negotiate<S>(shared: &Arc<Shared>, mut stream: S, tls: &Tls, guard: &Arc<Guard>) -> Option<Negotiated<S>>
+async fn negotiate<S>(shared: &Shared, mut stream: S, tls: &Tls, guard: &Arc<Guard>) -> Option<Negotiated<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    let mut haggling = Haggling {
+    let mut negotiator = Negotiator {
         shared,
         guard,
-        state: Handshake::new(tls.mode.clone()),
+        state: Handshake::new(tls.mode),
         deadline: shared.env.now().after(shared.limits.handshake_for),
         options: 0,
         has_time_limit: false,
         acceptor: tls.acceptor.clone(),
     };
-    match haggling.greet(&mut stream).await {
+    match negotiator.greet(&mut stream).await {
         Ok(Agreed::Serve(export, terms)) => Some(Negotiated { channel: Channel::Plain(stream), export, terms }),
         Ok(Agreed::StartTls) => {
-            let accept = haggling.acceptor.as_ref()?.accept(BufReader::with_capacity(TLS_AHEAD_BYTES, stream));
+            let accept = negotiator.acceptor.as_ref()?.accept(BufReader::with_capacity(TLS_AHEAD_BYTES, stream));
             // Certificates of the listener's own CA mean nothing to the gate.
             let pass = guard.pass().await.filter(|_| tls.acceptor.is_none());
-            let mut stream = match haggling.bounded(accept).await.ok()? {
+            let mut stream = match negotiator.bounded(accept).await.ok()? {
                 Ok(stream) => stream,
                 Err(error) => {
                     match pass {
@@ -113,16 +109,15 @@ where
             if let (Some(pass), Some([certificate, ..])) = (pass, stream.get_ref().1.peer_certificates()) {
                 pass.identify(certificate);
             }
-            guard.session().set_encrypted();
-            haggling.state.tls_started();
-            let Ok(Agreed::Serve(export, terms)) = haggling.haggle(&mut stream).await else { return None };
+            negotiator.state.tls_started();
+            let Ok(Agreed::Serve(export, terms)) = negotiator.negotiate(&mut stream).await else { return None };
             Some(Negotiated { channel: Channel::Tls(Box::new(stream)), export, terms })
         }
         Err(Closed) => None,
     }
 }
 
-async fn transmit<S>(shared: &Arc<Shared>, mut stream: S, export: Arc<dyn Export>, terms: Terms, guard: &Arc<Guard>)
+async fn transmit<S>(shared: &Shared, mut stream: S, export: Arc<dyn Export>, terms: Terms, guard: &Arc<Guard>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
@@ -130,7 +125,7 @@ where
     let mut transmission = Transmission::new(&mut stream, shared, export, Arc::clone(guard), terms);
     let end = poll_fn(|context| transmission.poll_run(context)).await;
     guard.depart();
-    let mut unfinished = transmission.into_unfinished();
+    let unfinished = transmission.into_unfinished();
     if end == End::Done {
         // TLS wants a goodbye; a peer that does not take it is gone anyway.
         let _: Option<std::io::Result<()>> = shared.env.timeout(GOODBYE_FOR, stream.shutdown()).await;
@@ -138,20 +133,11 @@ where
     guard.end();
     drop(stream);
     tracing::info!(peer = guard.peer().address, ?end, unfinished = unfinished.len(), "client disconnected");
-    // P12: the place is free only when nothing of this connection can land any more.
-    poll_fn(|context| {
-        while unfinished.poll_next(context).is_ready() {}
-        if unfinished.is_empty() || guard.session().order(context) == Order::Kill {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
-        }
-    })
-    .await;
+    finish(unfinished, guard).await;
 }
 
-struct Haggling<'a> {
-    shared: &'a Arc<Shared>,
+struct Negotiator<'a> {
+    shared: &'a Shared,
     guard: &'a Arc<Guard>,
     state: Handshake,
     /// The client must be through with its options by then.
@@ -162,7 +148,7 @@ struct Haggling<'a> {
     acceptor: Option<TlsAcceptor>,
 }
 
-impl Haggling<'_> {
+impl Negotiator<'_> {
     async fn greet<S: AsyncRead + AsyncWrite + Unpin + Send>(&mut self, stream: &mut S) -> Result<Agreed, Closed> {
         self.send(stream, &greeting()).await?;
         let mut flags = [0; 4];
@@ -170,13 +156,12 @@ impl Haggling<'_> {
         if !self.state.client_flags(u32::from_be_bytes(flags)) {
             return Err(Closed);
         }
-        self.haggle(stream).await
+        self.negotiate(stream).await
     }
 
-    async fn haggle<S: AsyncRead + AsyncWrite + Unpin + Send>(&mut self, stream: &mut S) -> Result<Agreed, Closed> {
+    async fn negotiate<S: AsyncRead + AsyncWrite + Unpin + Send>(&mut self, stream: &mut S) -> Result<Agreed, Closed> {
         loop {
-            let step = self.next_step(stream).await?;
-            match step {
+            match self.next_step(stream).await? {
                 Step::Reply(bytes) => self.send(stream, &bytes).await?,
                 Step::Goodbye(bytes) => {
                     self.send(stream, &bytes).await?;
@@ -191,8 +176,7 @@ impl Haggling<'_> {
                 }
                 Step::List => {
                     let names = self.guard.list(&*self.shared.exports).await;
-                    let bytes = self.state.list_reply(&names);
-                    self.send(stream, &bytes).await?;
+                    self.send(stream, &Handshake::list_reply(&names)).await?;
                 }
                 Step::Meta(query) => {
                     let found = self.look_up(&query.name).await;
@@ -200,14 +184,16 @@ impl Haggling<'_> {
                     self.send(stream, &bytes).await?;
                 }
                 Step::Info(query) if query.go => {
-                    if let Some(agreed) = self.go(stream, &query).await? {
-                        return Ok(agreed);
+                    let opened = self.open(stream, &query.name).await?;
+                    self.send(stream, &self.state.info_reply(&query, opened.as_ref().map(|(_, info)| info))).await?;
+                    if let Ok((export, info)) = opened {
+                        return Ok(Agreed::Serve(export, self.terms(&query.name, &info)));
                     }
                 }
                 Step::Info(query) => {
                     let found = self.look_up(&query.name).await;
-                    let bytes = self.state.info_reply(&query, found.as_ref().ok_or(Absent::Unknown));
-                    self.send(stream, &bytes).await?;
+                    self.send(stream, &self.state.info_reply(&query, found.as_ref().ok_or(&OpenError::NotFound)))
+                        .await?;
                 }
                 Step::Export(name) => {
                     let Ok((export, info)) = self.open(stream, &name).await? else { return Err(Closed) };
@@ -233,12 +219,9 @@ impl Haggling<'_> {
             if length > OPTION_BYTES_SKIPPED {
                 return Err(Closed);
             }
-            let mut waste = vec![0; OPTION_BYTES_MAX as usize];
-            let mut left = length as usize;
-            while left > 0 {
-                let part = left.min(waste.len());
-                self.receive(stream, &mut waste[..part]).await?;
-                left -= part;
+            let (mut data, mut waste) = (stream.take(length.into()), tokio::io::sink());
+            if self.bounded(tokio::io::copy(&mut data, &mut waste)).await?.ok() != Some(length.into()) {
+                return Err(Closed);
             }
             return Ok(self.state.too_big(code));
         }
@@ -261,50 +244,33 @@ impl Haggling<'_> {
         Terms { rules: self.state.rules(name, export), has_time_limit }
     }
 
-    /// GO: opens the export and takes the place on it; `None`: refused, haggling goes on.
-    async fn go<S>(&mut self, stream: &mut S, query: &InfoQuery) -> Result<Option<Agreed>, Closed>
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send,
-    {
-        let (export, info) = match self.open(stream, &query.name).await? {
-            Ok(found) => found,
-            Err(absent) => {
-                let bytes = self.state.info_reply(query, Err(absent));
-                self.send(stream, &bytes).await?;
-                return Ok(None);
-            }
-        };
-        let bytes = self.state.info_reply(query, Ok(&info));
-        self.send(stream, &bytes).await?;
-        Ok(Some(Agreed::Serve(export, self.terms(&query.name, &info))))
-    }
-
-    /// Opens an export and waits until this connection may have it.
+    /// Opens an export and waits until this connection may have it. A server that stops sends no refusal, because some clients
+    /// would take that as final.
     async fn open<S: AsyncRead + Unpin + Send>(
         &mut self,
         stream: &mut S,
         requested: &str,
-    ) -> Result<Result<(Arc<dyn Export>, ExportInfo), Absent>, Closed> {
-        let Some(name) = self.resolve(requested).await else { return Ok(Err(Absent::Unknown)) };
+    ) -> Result<Result<(Arc<dyn Export>, ExportInfo), OpenError>, Closed> {
+        let Some(name) = self.resolve(requested).await else { return Ok(Err(OpenError::NotFound)) };
         let began = self.shared.env.now();
         let opened = loop {
-            match self.unless_ended(self.open_with_base(requested, &name)).await? {
+            match self.guard.unless_ended(self.open_with_base(requested, &name)).await? {
                 Ok((export, base)) => {
-                    if self.guard.announce(&export.key(), base.as_deref()).await.map_err(|_| Closed)? {
+                    if self.guard.announce(&export.key(), base.as_deref()).await? {
                         break Ok(export);
                     }
                 }
-                Err(OpenError::NotFound) => break Err(Absent::Unknown),
+                Err(OpenError::NotFound) => break Err(OpenError::NotFound),
                 Err(OpenError::Unavailable(why)) => {
                     tracing::info!(export = name, why, "cannot open the export");
-                    break Err(Absent::Unavailable(why));
+                    break Err(OpenError::Unavailable(why));
                 }
                 Err(OpenError::NotYet(why)) => {
                     tracing::debug!(export = name, why, "client is waiting for its export");
                     // A client sends nothing while it waits for this reply, so a read ends only when it has left.
                     let mut byte = [0];
                     let has_left = self.shared.env.timeout(OPEN_AGAIN_AFTER, stream.read(&mut byte));
-                    if self.unless_ended(has_left).await?.is_some() {
+                    if self.guard.unless_ended(has_left).await?.is_some() {
                         return Err(Closed);
                     }
                 }
@@ -314,15 +280,15 @@ impl Haggling<'_> {
         self.deadline = self.deadline.after(self.shared.env.now().since(began));
         let export = match opened {
             Ok(export) => export,
-            Err(absent) => return Ok(Err(absent)),
+            Err(error) => return Ok(Err(error)),
         };
         let info = export.info();
-        if let Err(turned) = self.guard.enter(&export.key(), info.multi_conn).await {
-            tracing::info!(export = name, ?turned, "connection closed before it was served");
+        if self.guard.enter(&export.key(), info.multi_conn).await.is_err() {
+            tracing::info!(export = name, "connection closed before it was served");
             return Err(Closed);
         }
         // Looked at again: it may have grown while requests of an old client were waited for.
-        let info = ExportInfo { multi_conn: info.multi_conn, ..export.info() };
+        let info = ExportInfo { multi_conn: info.multi_conn, ..self.guard.describe(&*export) };
         Ok(Ok((export, info)))
     }
 
@@ -339,11 +305,6 @@ impl Haggling<'_> {
             Some(substitute) => Ok((substitute?, None)),
             None => Ok((export, Some(base.key))),
         }
-    }
-
-    /// What `future` gives, unless the server stops. Nobody is told of that: a refusal is final to some clients, an end is not.
-    async fn unless_ended<T>(&self, future: impl Future<Output = T> + Send) -> Result<T, Closed> {
-        self.guard.unless_ended(future).await.map_err(|_| Closed)
     }
 
     async fn look_up(&self, name: &str) -> Option<ExportInfo> {
@@ -365,23 +326,17 @@ impl Haggling<'_> {
             stream.write_all(bytes).await?;
             stream.flush().await
         };
-        match self.bounded(write).await? {
-            Ok(()) => Ok(()),
-            Err(_) => Err(Closed),
-        }
+        self.bounded(write).await?.map_err(|_| Closed)
     }
 
     async fn receive<S: AsyncRead + Unpin + Send>(&self, stream: &mut S, into: &mut [u8]) -> Result<(), Closed> {
-        match self.bounded(stream.read_exact(into)).await? {
-            Ok(_) => Ok(()),
-            Err(_) => Err(Closed),
-        }
+        self.bounded(stream.read_exact(into)).await?.map(drop).map_err(|_| Closed)
     }
 
     /// Runs a step that needs the peer: until the deadline, or until the server wants the connection to end.
     async fn bounded<T>(&self, step: impl Future<Output = T> + Send) -> Result<T, Closed> {
         let env = &self.shared.env;
         let bounded = env.timeout(self.deadline.since(env.now()), step);
-        self.unless_ended(bounded).await?.ok_or(Closed)
+        self.guard.unless_ended(bounded).await?.ok_or(Closed)
     }
 }

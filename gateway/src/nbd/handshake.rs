@@ -1,4 +1,4 @@
-//! Option haggling as a state machine without I/O: an option goes in, a [`Step`] comes out.
+//! Option negotiation as a state machine without I/O: an option goes in, a [`Step`] comes out.
 //!
 //! What needs the world (names of exports, opening one, TLS) is a step for the connection to do; it brings the answer
 //! back to a `*_reply` call. Owner: the connection's task. Limits on time, count and size of options are the
@@ -10,31 +10,22 @@ use super::proto::{
     option_reply, string,
 };
 use super::request::{Maps, Rules};
-use crate::export::ExportInfo;
-use crate::gate::requested;
-use std::collections::BTreeSet;
-use std::sync::Arc;
-
-/// Bytes of the server's greeting.
-pub const GREETING_BYTES: usize = 18;
+use crate::export::{ExportInfo, OpenError};
 
 /// What the server sends first: fixed newstyle, and no zeroes if the client likes.
-pub fn greeting() -> [u8; GREETING_BYTES] {
-    let mut bytes = [0; GREETING_BYTES];
-    bytes[..8].copy_from_slice(&INIT_MAGIC.to_be_bytes());
-    bytes[8..16].copy_from_slice(&OPTION_MAGIC.to_be_bytes());
-    bytes[16..].copy_from_slice(&(handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES).to_be_bytes());
-    bytes
+pub fn greeting() -> Vec<u8> {
+    let flags = handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES;
+    [&INIT_MAGIC.to_be_bytes()[..], &OPTION_MAGIC.to_be_bytes(), &flags.to_be_bytes()].concat()
 }
 
 /// When TLS is needed.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub enum TlsMode {
     /// STARTTLS is refused.
     #[default]
     Off,
-    /// STARTTLS is possible; the named exports are served only after it.
-    Selective(Arc<BTreeSet<String>>),
+    /// STARTTLS is possible.
+    Optional,
     /// Nothing but STARTTLS and ABORT is answered before it.
     Required,
 }
@@ -109,15 +100,6 @@ pub enum Step {
 /// Longest reason that a client is told: the protocol allows strings of 4096 bytes.
 const REASON_CHARS_MAX: usize = 1000;
 
-/// Why an export is not shown.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Absent {
-    /// There is none of that name.
-    Unknown,
-    /// It cannot be served now, and why.
-    Unavailable(String),
-}
-
 /// State of one connection's negotiation.
 #[derive(Debug)]
 pub struct Handshake {
@@ -125,15 +107,14 @@ pub struct Handshake {
     encrypted: bool,
     fixed: bool,
     no_zeroes: bool,
-    structured: bool,
-    extended: bool,
+    style: Style,
     chosen: Option<Chosen>,
 }
 
 impl Handshake {
     /// A fresh negotiation.
     pub fn new(tls: TlsMode) -> Self {
-        Self { tls, encrypted: false, fixed: false, no_zeroes: false, structured: false, extended: false, chosen: None }
+        Self { tls, encrypted: false, fixed: false, no_zeroes: false, style: Style::Simple, chosen: None }
     }
 
     /// Takes the client's flags; `false`: unknown ones, the connection must be closed.
@@ -146,21 +127,15 @@ impl Handshake {
         flags & !(fixed | no_zeroes) == 0
     }
 
-    /// Whether the connection is encrypted.
-    pub fn encrypted(&self) -> bool {
-        self.encrypted
-    }
-
     /// Makes STARTTLS possible on a listener without TLS of its own.
     pub(crate) fn offer_tls(&mut self) {
-        self.tls = TlsMode::Selective(Arc::default());
+        self.tls = TlsMode::Optional;
     }
 
     /// TLS is up: everything negotiated before it is forgotten.
     pub fn tls_started(&mut self) {
         self.encrypted = true;
-        self.structured = false;
-        self.extended = false;
+        self.style = Style::Simple;
         self.chosen = None;
     }
 
@@ -170,24 +145,25 @@ impl Handshake {
             // Plain newstyle knows no reply to an option.
             return Step::Close;
         }
-        if let Some(step) = self.tls_first(code) {
-            return step;
-        }
         match code {
-            option::EXPORT_NAME => self.export_name(data),
+            // With extended headers, only GO may end the negotiation.
+            option::EXPORT_NAME if self.must_encrypt() || self.style == Style::Extended => Step::Close,
+            option::EXPORT_NAME => string(data).map_or(Step::Close, |name| Step::Export(name.to_owned())),
             option::ABORT => Step::Goodbye(ack(code)),
-            option::LIST if data.is_empty() => Step::List,
             option::STARTTLS => self.start_tls(data),
-            option::INFO | option::GO => self.info(code, data),
-            option::STRUCTURED_REPLY if data.is_empty() && self.extended => {
+            _ if self.must_encrypt() => refuse(code, option_reply::ERR_TLS_REQD, "TLS is required"),
+            option::LIST if data.is_empty() => Step::List,
+            option::INFO | option::GO => parse_info(code, data)
+                .map_or_else(|| refuse(code, option_reply::ERR_INVALID, "malformed option"), Step::Info),
+            option::STRUCTURED_REPLY if data.is_empty() && self.style == Style::Extended => {
                 refuse(code, option_reply::ERR_EXT_HEADER_REQD, "extended headers are already in use")
             }
             option::STRUCTURED_REPLY if data.is_empty() => {
-                self.structured = true;
+                self.style = Style::Structured;
                 Step::Reply(ack(code))
             }
             option::EXTENDED_HEADERS if data.is_empty() => {
-                self.extended = true;
+                self.style = Style::Extended;
                 Step::Reply(ack(code))
             }
             option::LIST | option::STRUCTURED_REPLY | option::EXTENDED_HEADERS => {
@@ -216,20 +192,6 @@ impl Handshake {
         !self.encrypted && matches!(self.tls, TlsMode::Required)
     }
 
-    fn only_encrypted(&self, name: &str) -> bool {
-        !self.encrypted && matches!(&self.tls, TlsMode::Selective(only) if only.contains(requested(name).0))
-    }
-
-    fn tls_first(&self, code: u32) -> Option<Step> {
-        if !self.must_encrypt() || matches!(code, option::STARTTLS | option::ABORT) {
-            return None;
-        }
-        Some(match code {
-            option::EXPORT_NAME => Step::Close,
-            _ => refuse(code, option_reply::ERR_TLS_REQD, "TLS is required"),
-        })
-    }
-
     fn start_tls(&self, data: &[u8]) -> Step {
         let code = option::STARTTLS;
         match self.tls {
@@ -240,97 +202,63 @@ impl Handshake {
         }
     }
 
-    fn export_name(&self, data: &[u8]) -> Step {
-        // With extended headers only GO may end the haggling.
-        match string(data) {
-            Some(name) if !self.extended && !self.only_encrypted(name) => Step::Export(name.to_owned()),
-            _ => Step::Close,
-        }
-    }
-
-    fn info(&self, code: u32, data: &[u8]) -> Step {
-        let Some(query) = parse_info(code, data) else {
-            return refuse(code, option_reply::ERR_INVALID, "malformed option");
-        };
-        if self.only_encrypted(&query.name) {
-            return refuse(code, option_reply::ERR_TLS_REQD, "this export is served over TLS only");
-        }
-        Step::Info(query)
-    }
-
     fn meta(&mut self, code: u32, data: &[u8]) -> Step {
         if code == option::SET_META_CONTEXT {
             // The last choice is gone even if this one fails.
             self.chosen = None;
         }
-        if !self.structured && !self.extended {
+        if !self.style.chunked() {
             return refuse(code, option_reply::ERR_INVALID, "structured replies must be negotiated first");
         }
         match parse_meta(code, data) {
-            // TLS_REQD may not answer this option; to a client in clear text the export does not exist.
-            Some(query) if self.only_encrypted(&query.name) => {
-                refuse(code, option_reply::ERR_UNKNOWN, "no such export")
-            }
             Some(query) if query.count > QUERIES_MAX => refuse(code, option_reply::ERR_TOO_BIG, "too many queries"),
             Some(query) => Step::Meta(query),
             None => refuse(code, option_reply::ERR_INVALID, "malformed option"),
         }
     }
 
-    /// The answer to LIST: names with descriptions. Names that need TLS are left out before it.
-    pub fn list_reply(&self, exports: &[(String, String)]) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        for (name, description) in exports.iter().filter(|(name, _)| !self.only_encrypted(name)) {
-            let mut data = Vec::with_capacity(4 + name.len() + description.len());
-            data.extend(u32::try_from(name.len()).unwrap_or(0).to_be_bytes());
-            data.extend(name.as_bytes());
-            data.extend(clip(description).as_bytes());
-            reply(&mut bytes, option::LIST, option_reply::SERVER, &data);
-        }
-        reply(&mut bytes, option::LIST, option_reply::ACK, &[]);
-        bytes
+    /// The answer to LIST: names with descriptions.
+    pub fn list_reply(exports: &[(String, String)]) -> Vec<u8> {
+        let listed = exports.iter().flat_map(|(name, description)| {
+            let length = u32::try_from(name.len()).unwrap_or(0).to_be_bytes();
+            reply(
+                option::LIST,
+                option_reply::SERVER,
+                &[&length, name.as_bytes(), clip(description).as_bytes()].concat(),
+            )
+        });
+        listed.chain(ack(option::LIST)).collect()
     }
 
     /// The answer to INFO and GO.
-    pub fn info_reply(&self, query: &InfoQuery, found: Result<&ExportInfo, Absent>) -> Vec<u8> {
+    pub fn info_reply(&self, query: &InfoQuery, found: Result<&ExportInfo, &OpenError>) -> Vec<u8> {
         let code = if query.go { option::GO } else { option::INFO };
-        let mut bytes = Vec::new();
         let export = match found {
             Ok(export) => export,
-            Err(Absent::Unknown) => {
-                reply(&mut bytes, code, option_reply::ERR_UNKNOWN, b"no such export");
-                return bytes;
-            }
-            Err(Absent::Unavailable(why)) => {
+            Err(OpenError::NotFound) => return unknown(code),
+            Err(OpenError::Unavailable(why) | OpenError::NotYet(why)) => {
                 let why: String = why.chars().take(REASON_CHARS_MAX).collect();
                 let text = format!("the export cannot be served now: {why}");
                 // libnbd hides the text, and reports UNKNOWN as an export that does not exist.
-                reply(&mut bytes, code, option_reply::ERR_POLICY, text.as_bytes());
-                return bytes;
+                return reply(code, option_reply::ERR_POLICY, text.as_bytes());
             }
         };
+        let mut bytes = Vec::new();
         let mut item = |kind: u16, payload: &[&[u8]]| {
-            let data = [&[&kind.to_be_bytes()[..]], payload].concat().concat();
-            reply(&mut bytes, code, option_reply::INFO, &data);
+            bytes.extend(reply(code, option_reply::INFO, &[&kind.to_be_bytes()[..], &payload.concat()].concat()));
         };
         let flags = self.transmission_flags(&query.name, export);
         item(info::EXPORT, &[&export.size.to_be_bytes(), &flags.to_be_bytes()]);
         // Sent unasked as well: the smallest block may be larger than the default of one byte.
-        item(
-            info::BLOCK_SIZE,
-            &[
-                &export.block_min.to_be_bytes(),
-                &export.block_preferred.to_be_bytes(),
-                &export.payload_max.to_be_bytes(),
-            ],
-        );
+        let sizes = [export.block_min, export.block_preferred, export.payload_max].map(u32::to_be_bytes);
+        item(info::BLOCK_SIZE, &[sizes.as_flattened()]);
         if query.wants_name {
             item(info::NAME, &[export.name.as_bytes()]);
         }
         if query.wants_description && !export.description.is_empty() {
             item(info::DESCRIPTION, &[clip(&export.description).as_bytes()]);
         }
-        reply(&mut bytes, code, option_reply::ACK, &[]);
+        bytes.extend(ack(code));
         bytes
     }
 
@@ -349,15 +277,12 @@ impl Handshake {
     /// name.
     pub fn meta_reply(&mut self, query: MetaQuery, found: Option<&ExportInfo>) -> Vec<u8> {
         let code = if query.set { option::SET_META_CONTEXT } else { option::LIST_META_CONTEXT };
+        let Some(export) = found else { return unknown(code) };
         let mut bytes = Vec::new();
-        let Some(export) = found else {
-            reply(&mut bytes, code, option_reply::ERR_UNKNOWN, b"no such export");
-            return bytes;
-        };
         let mut context = |id: u32, name: &str| {
             // The id is reserved in a list.
             let id = if query.set { id } else { 0 };
-            reply(&mut bytes, code, option_reply::META_CONTEXT, &[&id.to_be_bytes()[..], name.as_bytes()].concat());
+            bytes.extend(reply(code, option_reply::META_CONTEXT, &[&id.to_be_bytes()[..], name.as_bytes()].concat()));
         };
         if query.allocation {
             context(CONTEXT_ALLOCATION_ID, CONTEXT_ALLOCATION);
@@ -369,19 +294,11 @@ impl Handshake {
                 since = Some(other.clone());
             }
         }
-        reply(&mut bytes, code, option_reply::ACK, &[]);
+        bytes.extend(ack(code));
         if query.set && (query.allocation || since.is_some()) {
             self.chosen = Some(Chosen { export: query.name, allocation: query.allocation, since });
         }
         bytes
-    }
-
-    fn style(&self) -> Style {
-        match (self.extended, self.structured) {
-            (true, _) => Style::Extended,
-            (false, true) => Style::Structured,
-            (false, false) => Style::Simple,
-        }
     }
 
     pub(super) fn maps(&self, name: &str, export: &ExportInfo) -> Maps {
@@ -395,7 +312,7 @@ impl Handshake {
     /// What the transmission goes by. `name`: the export's name as the client sent it.
     pub fn rules(&self, name: &str, export: &ExportInfo) -> Rules {
         Rules {
-            style: self.style(),
+            style: self.style,
             size: export.size,
             block_min: export.block_min,
             block_preferred: export.block_preferred,
@@ -421,20 +338,19 @@ impl Handshake {
         if export.multi_conn {
             flags |= flag::CAN_MULTI_CONN;
         }
-        if self.style().chunked() {
+        if self.style.chunked() {
             flags |= flag::SEND_DF;
         }
-        if self.style() == Style::Extended && self.maps(name, export) != Maps::default() {
+        if self.style == Style::Extended && self.maps(name, export) != Maps::default() {
             flags |= flag::BLOCK_STATUS_PAYLOAD;
         }
         flags
     }
 }
 
-/// A string cut to the protocol's longest, at a character.
+/// Cuts a string to the longest that the protocol permits.
 fn clip(text: &str) -> &str {
-    let end = (0..=STRING_BYTES_MAX.min(text.len())).rev().find(|&end| text.is_char_boundary(end)).unwrap_or(0);
-    &text[..end]
+    &text[..text.floor_char_boundary(STRING_BYTES_MAX)]
 }
 
 fn parse_info(code: u32, data: &[u8]) -> Option<InfoQuery> {
@@ -473,22 +389,19 @@ fn parse_meta(code: u32, data: &[u8]) -> Option<MetaQuery> {
     reader.0.is_empty().then_some(MetaQuery { name, set, count, allocation, changes })
 }
 
-pub(super) fn reply(bytes: &mut Vec<u8>, code: u32, kind: u32, data: &[u8]) {
-    bytes.extend(OPTION_REPLY_MAGIC.to_be_bytes());
-    bytes.extend(code.to_be_bytes());
-    bytes.extend(kind.to_be_bytes());
-    bytes.extend(u32::try_from(data.len()).unwrap_or(0).to_be_bytes());
-    bytes.extend(data);
+pub(super) fn reply(code: u32, kind: u32, data: &[u8]) -> Vec<u8> {
+    let header = [code, kind, u32::try_from(data.len()).unwrap_or(0)].map(u32::to_be_bytes);
+    [&OPTION_REPLY_MAGIC.to_be_bytes(), header.as_flattened(), data].concat()
 }
 
 fn ack(code: u32) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    reply(&mut bytes, code, option_reply::ACK, &[]);
-    bytes
+    reply(code, option_reply::ACK, &[])
+}
+
+fn unknown(code: u32) -> Vec<u8> {
+    reply(code, option_reply::ERR_UNKNOWN, b"no such export")
 }
 
 fn refuse(code: u32, kind: u32, reason: &str) -> Step {
-    let mut bytes = Vec::new();
-    reply(&mut bytes, code, kind, reason.as_bytes());
-    Step::Reply(bytes)
+    Step::Reply(reply(code, kind, reason.as_bytes()))
 }

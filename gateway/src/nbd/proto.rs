@@ -236,7 +236,6 @@ impl Errno {
         match error {
             E::Invalid => Some(Errno::Inval),
             E::NoSpace => Some(Errno::NoSpc),
-            E::NotSupported => Some(Errno::NotSup),
             E::ReadOnly | E::Taken => Some(Errno::Perm),
             E::Io | E::Unavailable => Some(Errno::Io),
             E::Moved => None,
@@ -317,11 +316,8 @@ pub fn string(bytes: &[u8]) -> Option<&str> {
 
 /// Bytes that cannot be the protocol: there is no way to find the next message, the connection must end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("wrong magic number {found:#x}")]
-pub struct Malformed {
-    /// What stood where the magic number belongs.
-    pub found: u64,
-}
+#[error("wrong magic number")]
+pub struct Malformed;
 
 /// Head of an option: 16 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -342,10 +338,9 @@ impl OptionHeader {
     /// [`Malformed`]: this is no option; close the connection.
     pub fn parse(bytes: &[u8; OPTION_HEADER_BYTES]) -> Result<Self, Malformed> {
         let mut reader = Reader(bytes);
-        let (magic, code, length) = (reader.u64(), reader.u32(), reader.u32());
-        match (magic, code, length) {
+        match (reader.u64(), reader.u32(), reader.u32()) {
             (Some(OPTION_MAGIC), Some(code), Some(length)) => Ok(Self { code, length }),
-            _ => Err(Malformed { found: magic.unwrap_or(0) }),
+            _ => Err(Malformed),
         }
     }
 }
@@ -374,9 +369,8 @@ impl UnverifiedRequest {
         let extended = style == Style::Extended;
         let Some(bytes) = bytes.get(..style.request_bytes()) else { return Ok(None) };
         let mut reader = Reader(bytes);
-        let magic = reader.u32().unwrap_or(0);
-        if magic != if extended { EXTENDED_REQUEST_MAGIC } else { REQUEST_MAGIC } {
-            return Err(Malformed { found: u64::from(magic) });
+        if reader.u32() != Some(if extended { EXTENDED_REQUEST_MAGIC } else { REQUEST_MAGIC }) {
+            return Err(Malformed);
         }
         let mut read = || {
             Some(Self {
@@ -400,10 +394,7 @@ impl UnverifiedRequest {
     /// A write always has one. With extended headers its flag must say so, but QEMU (10.0 at least) sends writes
     /// without the flag and with the payload; a write without payload means nothing, so nothing is lost by taking it.
     pub fn payload_bytes(&self, style: Style) -> u64 {
-        let carries = match style {
-            Style::Simple | Style::Structured => self.command == command::WRITE,
-            Style::Extended => self.command == command::WRITE || self.has(command_flag::PAYLOAD_LEN),
-        };
+        let carries = self.command == command::WRITE || style == Style::Extended && self.has(command_flag::PAYLOAD_LEN);
         if carries { self.length } else { 0 }
     }
 

@@ -25,8 +25,6 @@ pub(crate) async fn refuse(stream: &Stream, reason: &str) -> io::Result<()> {
             // Clients continue without the feature, and show the message for one of the options above.
             _ => option_reply::ERR_UNSUP,
         };
-        let mut bytes = Vec::new();
-        reply(&mut bytes, code, kind, reason.as_bytes());
-        stream.write_all(&bytes).await?;
+        stream.write_all(&reply(code, kind, reason.as_bytes())).await?;
     }
 }

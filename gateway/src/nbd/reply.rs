@@ -1,7 +1,7 @@
 //! From results to bytes: replies of the three styles and the queue of what is still to be sent.
 //!
 //! Owner: the connection's task. [`Output`] keeps headers inline and payloads as references: nothing that was read is
-//! copied. Its length is bounded by what the connection admits (see [`crate::admission`]).
+//! copied. Its length is bounded by what the connection admits (see `admission`).
 
 use super::proto::{
     CONTEXT_ALLOCATION_ID, CONTEXT_CHANGES_ID, EXTENDED_REPLY_MAGIC, EXTENTS_MAX, SIMPLE_REPLY_MAGIC,
@@ -20,7 +20,7 @@ pub const SLICES_MAX: usize = 64;
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
 enum Part {
-    Inline { bytes: [u8; INLINE], len: u8 },
+    Inline(Head),
     Owned(Vec<u8>),
     Data(Buf),
     Zeroes(usize),
@@ -29,7 +29,7 @@ enum Part {
 impl Part {
     fn len(&self) -> usize {
         match self {
-            Part::Inline { len, .. } => usize::from(*len),
+            Part::Inline(head) => head.len,
             Part::Owned(bytes) => bytes.len(),
             Part::Data(data) => data.len(),
             Part::Zeroes(count) => *count,
@@ -57,21 +57,13 @@ impl Output {
         self.bytes == 0
     }
 
-    /// Queues a few bytes (at most [`INLINE`]), together with those before them where they fit.
-    fn inline(&mut self, head: &[u8]) {
-        debug_assert!(head.len() <= INLINE);
-        self.bytes += head.len();
-        if let Some(Part::Inline { bytes, len }) = self.parts.back_mut() {
-            let used = usize::from(*len);
-            if let Some(room) = bytes.get_mut(used..used + head.len()) {
-                room.copy_from_slice(head);
-                *len += u8::try_from(head.len()).unwrap_or(0);
-                return;
-            }
+    /// Queues a header, together with those before it where they fit.
+    fn inline(&mut self, head: Head) {
+        self.bytes += head.len;
+        match self.parts.back_mut() {
+            Some(Part::Inline(last)) if last.len + head.len <= INLINE => last.extend(head.as_slice()),
+            _ => self.parts.push_back(Part::Inline(head)),
         }
-        let mut bytes = [0; INLINE];
-        bytes[..head.len()].copy_from_slice(head);
-        self.parts.push_back(Part::Inline { bytes, len: u8::try_from(head.len()).unwrap_or(0) });
     }
 
     fn push(&mut self, part: Part) {
@@ -81,18 +73,13 @@ impl Output {
         }
     }
 
-    /// Queues ready-made bytes.
-    pub fn owned(&mut self, bytes: Vec<u8>) {
-        self.push(Part::Owned(bytes));
-    }
-
     /// The front of the queue as slices for one vectored write; returns how many of `slices` were filled.
     pub fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>; SLICES_MAX]) -> usize {
         let mut skip = self.sent;
         let mut count = 0;
         for part in &self.parts {
             let mut bytes: &'a [u8] = match part {
-                Part::Inline { bytes, len } => &bytes[..usize::from(*len)],
+                Part::Inline(head) => head.as_slice(),
                 Part::Owned(bytes) => bytes,
                 Part::Data(data) => data,
                 Part::Zeroes(total) => {
@@ -129,21 +116,6 @@ impl Output {
             self.parts.pop_front();
         }
     }
-
-    /// All queued bytes; for tests.
-    pub fn to_vec(&self) -> Vec<u8> {
-        let mut copy = Vec::with_capacity(self.bytes);
-        for part in &self.parts {
-            match part {
-                Part::Inline { bytes, len } => copy.extend_from_slice(&bytes[..usize::from(*len)]),
-                Part::Owned(bytes) => copy.extend_from_slice(bytes),
-                Part::Data(data) => copy.extend_from_slice(data),
-                Part::Zeroes(count) => copy.resize(copy.len() + count, 0),
-            }
-        }
-        copy.drain(..self.sent);
-        copy
-    }
 }
 
 /// What a reply must repeat of its request.
@@ -166,9 +138,13 @@ impl Head {
         Self { bytes: [0; INLINE], len: 0 }
     }
 
+    fn extend(&mut self, more: &[u8]) {
+        self.bytes[self.len..self.len + more.len()].copy_from_slice(more);
+        self.len += more.len();
+    }
+
     fn put<const N: usize>(mut self, value: [u8; N]) -> Self {
-        self.bytes[self.len..self.len + N].copy_from_slice(&value);
-        self.len += N;
+        self.extend(&value);
         self
     }
 
@@ -196,20 +172,12 @@ fn simple(error: u32, cookie: u64) -> Head {
 /// Head of a chunk; `payload`: bytes that follow it.
 fn chunk_head(style: Style, echo: Echo, last: bool, kind: u16, payload: usize) -> Head {
     let flags = if last { chunk::FLAG_DONE } else { 0 };
+    let head = |magic| Head::new().u32(magic).u16(flags).u16(kind).u64(echo.cookie);
     match style {
-        Style::Extended => Head::new()
-            .u32(EXTENDED_REPLY_MAGIC)
-            .u16(flags)
-            .u16(kind)
-            .u64(echo.cookie)
-            .u64(echo.offset)
-            .u64(payload as u64),
-        Style::Structured | Style::Simple => Head::new()
-            .u32(STRUCTURED_REPLY_MAGIC)
-            .u16(flags)
-            .u16(kind)
-            .u64(echo.cookie)
-            .u32(u32::try_from(payload).unwrap_or(u32::MAX)),
+        Style::Extended => head(EXTENDED_REPLY_MAGIC).u64(echo.offset).u64(payload as u64),
+        Style::Structured | Style::Simple => {
+            head(STRUCTURED_REPLY_MAGIC).u32(u32::try_from(payload).unwrap_or(u32::MAX))
+        }
     }
 }
 
@@ -220,34 +188,40 @@ pub fn done(output: &mut Output, style: Style, echo: Echo) {
         Style::Simple | Style::Structured => simple(0, echo.cookie),
         Style::Extended => chunk_head(style, echo, true, chunk::NONE, 0),
     };
-    output.inline(head.as_slice());
+    output.inline(head);
 }
 
 /// An error; with chunks it carries the reason in words.
 pub fn error(output: &mut Output, style: Style, echo: Echo, refusal: Refusal) {
     let errno = refusal.errno as u32;
     if style == Style::Simple {
-        output.inline(simple(errno, echo.cookie).as_slice());
+        output.inline(simple(errno, echo.cookie));
         return;
     }
     let reason = refusal.reason.as_bytes();
     let length = u16::try_from(reason.len()).unwrap_or(0);
     let head = chunk_head(style, echo, true, chunk::ERROR, 6 + usize::from(length)).u32(errno).u16(length);
-    output.inline(head.as_slice());
-    output.owned(reason[..usize::from(length)].to_vec());
+    output.inline(head);
+    output.push(Part::Owned(reason[..usize::from(length)].to_vec()));
 }
 
 /// A read's content. `fragment`: holes may be told instead of sent, and data may come in several chunks.
 ///
 /// The pieces must add up to `length`: checked by the caller with [`pieces_fit`].
 pub fn read(output: &mut Output, style: Style, echo: Echo, length: u32, fragment: bool, pieces: Vec<ReadPiece>) {
-    match style {
-        Style::Simple => {
-            output.inline(simple(0, echo.cookie).as_slice());
-            content(output, pieces);
-        }
-        _ if length == 0 => output.inline(chunk_head(style, echo, true, chunk::NONE, 0).as_slice()),
-        _ => read_chunks(output, style, echo, length, fragment, pieces),
+    let is_hole = |piece: &ReadPiece| matches!(piece, ReadPiece::Hole(_));
+    if style == Style::Simple {
+        output.inline(simple(0, echo.cookie));
+        content(output, pieces);
+    } else if length == 0 {
+        output.inline(chunk_head(style, echo, true, chunk::NONE, 0));
+    } else if pieces.iter().all(is_hole) {
+        hole_chunk(output, style, echo, true, echo.offset, length);
+    } else if fragment && pieces.iter().any(is_hole) {
+        fragments(output, style, echo, length, pieces);
+    } else {
+        data_head(output, style, echo, true, echo.offset, length as usize);
+        content(output, pieces);
     }
 }
 
@@ -260,30 +234,17 @@ fn content(output: &mut Output, pieces: impl IntoIterator<Item = ReadPiece>) {
     }
 }
 
-fn read_chunks(output: &mut Output, style: Style, echo: Echo, length: u32, fragment: bool, pieces: Vec<ReadPiece>) {
-    let all_hole = pieces.iter().all(|piece| matches!(piece, ReadPiece::Hole(_)));
-    let any_hole = pieces.iter().any(|piece| matches!(piece, ReadPiece::Hole(_)));
-    if all_hole {
-        hole_chunk(output, style, echo, true, echo.offset, length);
-    } else if !fragment || !any_hole {
-        data_head(output, style, echo, true, echo.offset, length as usize);
-        content(output, pieces);
-    } else {
-        fragments(output, style, echo, length, pieces);
-    }
-}
-
 /// One chunk per run of data or holes; neighbours of a kind are joined.
 fn fragments(output: &mut Output, style: Style, echo: Echo, length: u32, pieces: Vec<ReadPiece>) {
     let end = echo.offset + u64::from(length);
     let mut offset = echo.offset;
-    let mut pieces = pieces.into_iter().filter(|piece| piece_bytes(piece) > 0).peekable();
+    let mut pieces = pieces.into_iter().filter(|piece| piece.bytes() > 0).peekable();
     while let Some(first) = pieces.next() {
         let is_hole = matches!(first, ReadPiece::Hole(_));
-        let mut bytes = piece_bytes(&first);
+        let mut bytes = first.bytes();
         let mut run = vec![first];
         while let Some(next) = pieces.next_if(|next| matches!(next, ReadPiece::Hole(_)) == is_hole) {
-            bytes += piece_bytes(&next);
+            bytes += next.bytes();
             run.push(next);
         }
         let last = offset + bytes == end;
@@ -298,23 +259,16 @@ fn fragments(output: &mut Output, style: Style, echo: Echo, length: u32, pieces:
 }
 
 fn hole_chunk(output: &mut Output, style: Style, echo: Echo, last: bool, offset: u64, bytes: u32) {
-    output.inline(chunk_head(style, echo, last, chunk::OFFSET_HOLE, 12).u64(offset).u32(bytes).as_slice());
+    output.inline(chunk_head(style, echo, last, chunk::OFFSET_HOLE, 12).u64(offset).u32(bytes));
 }
 
 fn data_head(output: &mut Output, style: Style, echo: Echo, last: bool, offset: u64, bytes: usize) {
-    output.inline(chunk_head(style, echo, last, chunk::OFFSET_DATA, 8 + bytes).u64(offset).as_slice());
-}
-
-fn piece_bytes(piece: &ReadPiece) -> u64 {
-    match piece {
-        ReadPiece::Data(data) => data.len() as u64,
-        ReadPiece::Hole(bytes) => *bytes,
-    }
+    output.inline(chunk_head(style, echo, last, chunk::OFFSET_DATA, 8 + bytes).u64(offset));
 }
 
 /// Whether an export's answer to a read has exactly the bytes asked for.
 pub fn pieces_fit(pieces: &[ReadPiece], length: u32) -> bool {
-    let total = pieces.iter().try_fold(0u64, |sum, piece| sum.checked_add(piece_bytes(piece)));
+    let total = pieces.iter().try_fold(0u64, |sum, piece| sum.checked_add(piece.bytes()));
     total == Some(u64::from(length))
 }
 
@@ -376,8 +330,8 @@ fn map_chunk(output: &mut Output, style: Style, echo: Echo, is_last: bool, map: 
         }
         chunk::BLOCK_STATUS
     };
-    output.inline(chunk_head(style, echo, is_last, kind, bytes.len()).as_slice());
-    output.owned(bytes);
+    output.inline(chunk_head(style, echo, is_last, kind, bytes.len()));
+    output.push(Part::Owned(bytes));
 }
 
 /// Joins neighbours of equal state and cuts everything behind `length` bytes or `count` runs.
@@ -425,6 +379,9 @@ mod tests {
 
     #[test]
     fn what_is_sent_in_any_steps_is_what_was_queued() {
+        let header = |cookie: u64| [&SIMPLE_REPLY_MAGIC.to_be_bytes()[..], &[0; 4], &cookie.to_be_bytes()].concat();
+        let queued =
+            [(0..=9).flat_map(header).collect(), vec![1; 100], vec![0; 200_000], vec![2; 5], header(9)].concat();
         for step in [1, 7, 64, 4096, 70_000, usize::MAX] {
             let mut output = Output::default();
             for cookie in 0..9 {
@@ -432,8 +389,7 @@ mod tests {
             }
             let pieces = vec![data(1, 100), ReadPiece::Hole(200_000), data(2, 5)];
             read(&mut output, Style::Simple, ECHO, 200_105, true, pieces);
-            done(&mut output, Style::Extended, ECHO);
-            let queued = output.to_vec();
+            done(&mut output, Style::Simple, ECHO);
             assert_eq!(queued.len(), output.len());
             assert_eq!(gather(&mut output, step), queued, "step {step}");
         }
@@ -446,7 +402,9 @@ mod tests {
             read(&mut output, Style::Simple, ECHO, 3, true, vec![data(i, 3)]);
         }
         read(&mut output, Style::Simple, ECHO, 8 << 20, true, vec![ReadPiece::Hole(8 << 20)]);
-        let queued = output.to_vec();
+        let header = simple(0, ECHO.cookie);
+        let payloads = (0..200).map(|i| vec![i; 3]).chain([vec![0; 8 << 20]]);
+        let queued: Vec<u8> = payloads.flat_map(|payload| [header.as_slice(), &payload].concat()).collect();
         assert!(gather(&mut output, usize::MAX) == queued);
     }
 
@@ -455,7 +413,7 @@ mod tests {
         let mut output = Output::default();
         let pieces = vec![data(1, 512), data(2, 512), ReadPiece::Hole(512), ReadPiece::Hole(512), data(3, 512)];
         read(&mut output, Style::Structured, ECHO, 2560, true, pieces);
-        let bytes = output.to_vec();
+        let bytes = gather(&mut output, usize::MAX);
         assert_eq!(bytes.len(), (20 + 8 + 1024) + (20 + 12) + (20 + 8 + 512));
         assert_eq!(bytes[4..8], [0, 0, 0, 1], "data, not done");
         assert_eq!(bytes[1052 + 4..1052 + 8], [0, 0, 0, 2], "hole, not done");

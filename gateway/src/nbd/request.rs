@@ -360,7 +360,8 @@ impl Input {
     pub fn filled(&mut self, count: usize) {
         match &mut self.taking {
             Taking::Payload(_, filled) => *filled += count,
-            Taking::Waste(rest) => *rest -= u64::try_from(count).unwrap_or(u64::MAX).min(*rest),
+            Taking::Waste(rest) if *rest > count as u64 => *rest -= count as u64,
+            Taking::Waste(_) => self.taking = Taking::Header,
             Taking::Header => {
                 self.end += count;
                 if self.end - self.start >= BUFFER_LOW / 2 {
@@ -438,20 +439,7 @@ impl Input {
     }
 
     /// Whether a payload to be thrown away is still coming.
-    #[must_use]
-    pub fn wasting(&mut self) -> bool {
-        match self.taking {
-            Taking::Waste(0) => {
-                self.taking = Taking::Header;
-                false
-            }
-            Taking::Waste(_) => true,
-            _ => false,
-        }
-    }
-
-    /// Whether nothing of a request has come yet.
-    pub fn is_between(&self) -> bool {
-        matches!(self.taking, Taking::Header) && self.start == self.end
+    pub fn wasting(&self) -> bool {
+        matches!(self.taking, Taking::Waste(_))
     }
 }

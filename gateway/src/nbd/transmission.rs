@@ -3,7 +3,7 @@
 //! No task, no channel and no queue per request: the futures of the export are polled in this task ([`InFlight`]), what
 //! completes while the worker is busy leaves in one vectored write, what arrives in one read is decoded together. Each round does
 //! replies first, then one read of the socket, so that neither starves the other. Bounds: requests and bytes per
-//! connection ([`crate::Limits`]) and the gateway's budget ([`crate::admission`]); when one is reached the socket is
+//! connection ([`crate::Limits`]) and the gateway's budget (`admission`); when one is reached the socket is
 //! not read until replies have left.
 //!
 //! The server never gives up before its client: a request whose data is offline is repeated on the open connection. Closing that
@@ -15,10 +15,10 @@ use super::request::{
     Command, Input, Maps, PayloadPlan, Refusal, Rules, payload_plan, validate, validate_status_payload,
 };
 use crate::admission::Account;
-use crate::export::{Export, ExportError, ReadPiece};
+use crate::export::{Export, ExportError, Outcome, ReadPiece};
 use crate::load::{Abandoned, Charge, Load};
 use crate::server::{Limits, Shared};
-use crate::sessions::{ClientStats, Guard, Order};
+use crate::sessions::{Guard, Order};
 use crate::turns::Turn;
 use std::future::Future;
 use std::io::IoSlice;
@@ -52,13 +52,7 @@ pub(crate) struct Terms {
 }
 
 /// Asks the export for all maps that the client wants.
-fn status(
-    export: &dyn Export,
-    offset: u64,
-    length: u64,
-    extents: usize,
-    maps: Maps,
-) -> BoxFuture<'static, OpResult<Vec<Map>>> {
+fn status(export: &dyn Export, offset: u64, length: u64, extents: usize, maps: Maps) -> Outcome<Vec<Map>> {
     let allocation = maps.allocation.then(|| export.status(offset, length, extents));
     let changes = maps.changes.map(|other| export.changes(other, offset, length, extents));
     Box::pin(async move {
@@ -90,9 +84,9 @@ type OpResult<T> = Result<T, ExportError>;
 
 /// An operation of the export.
 pub(crate) enum Work {
-    Read(BoxFuture<'static, OpResult<Vec<ReadPiece>>>),
-    Change(BoxFuture<'static, OpResult<()>>),
-    Status(BoxFuture<'static, OpResult<Vec<Map>>>),
+    Read(Outcome<Vec<ReadPiece>>),
+    Change(Outcome<()>),
+    Status(Outcome<Vec<Map>>),
     /// The wait before a repetition. It ends with the connection, so a client that has left changes nothing more.
     Pause(BoxFuture<'static, ()>),
 }
@@ -109,14 +103,14 @@ impl Work {
 }
 
 /// Its result.
-pub(crate) enum Outcome {
+pub(crate) enum Completion {
     Read(OpResult<Vec<ReadPiece>>),
     Change(OpResult<()>),
     Status(OpResult<Vec<Map>>),
     Paused,
 }
 
-impl Outcome {
+impl Completion {
     /// Whether the request has no result, because its data is offline.
     pub(crate) fn is_unavailable(&self) -> bool {
         use ExportError::Unavailable;
@@ -131,16 +125,26 @@ impl Outcome {
 }
 
 impl Future for Work {
-    type Output = Outcome;
+    type Output = Completion;
 
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Completion> {
         match self.get_mut() {
-            Work::Read(future) => future.as_mut().poll(context).map(Outcome::Read),
-            Work::Change(future) => future.as_mut().poll(context).map(Outcome::Change),
-            Work::Status(future) => future.as_mut().poll(context).map(Outcome::Status),
-            Work::Pause(future) => future.as_mut().poll(context).map(|()| Outcome::Paused),
+            Work::Read(future) => future.as_mut().poll(context).map(Completion::Read),
+            Work::Change(future) => future.as_mut().poll(context).map(Completion::Change),
+            Work::Status(future) => future.as_mut().poll(context).map(Completion::Status),
+            Work::Pause(future) => future.as_mut().poll(context).map(|()| Completion::Paused),
         }
     }
+}
+
+/// Waits for the changes of a connection that has ended. Its place is free only when none of them can take effect any more (P12).
+pub(crate) async fn finish<N>(mut changes: InFlight<N, Work>, guard: &Guard) {
+    std::future::poll_fn(|context| {
+        while changes.poll_next(context).is_ready() {}
+        let is_over = changes.is_empty() || guard.session().order(context) == Order::Kill;
+        if is_over { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
 }
 
 /// What is needed to answer a request, or to repeat it.
@@ -198,8 +202,6 @@ pub(crate) struct Transmission<'a, S> {
     stall: Option<(u64, BoxFuture<'static, ()>)>,
     /// Requests taken off the stream.
     begun: u64,
-    /// Not yet added to the session's counters.
-    uncounted: ClientStats,
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
@@ -234,49 +236,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             moved: 0,
             stall: None,
             begun: 0,
-            uncounted: ClientStats::default(),
         }
     }
 
     /// Serves until the end. What was begun may still be under way then: see [`Transmission::into_unfinished`].
     pub(crate) fn poll_run(&mut self, context: &mut Context<'_>) -> Poll<End> {
-        let mut order = self.guard.session().order(context);
-        loop {
-            match order {
-                Order::Run => {}
-                Order::Drain => self.draining = true,
-                Order::Cut | Order::Kill => return Poll::Ready(End::Cut),
-            }
-            let mut progress = self.collect(context);
-            if self.moved_away {
-                return Poll::Ready(End::Cut);
-            }
-            // Before anybody can have read the replies.
-            self.guard.session().count(std::mem::take(&mut self.uncounted));
-            match self.send(context) {
-                Ok(sent) => progress |= sent,
-                Err(end) => return Poll::Ready(end),
-            }
-            if !self.closing && !self.draining {
-                match self.receive(context) {
-                    Ok(received) => progress |= received,
-                    Err(end) => return Poll::Ready(end),
-                }
-            }
-            if !progress {
-                let charges = self.ops.notes_mut().map(|note| &mut note.charge);
-                match self.load.check(context, &self.env, &*self.export, self.guard.session(), charges) {
-                    Ok(has_checked) => progress = has_checked,
-                    Err(Abandoned) => return Poll::Ready(End::Lost),
-                }
-            }
-            if !progress {
-                break;
-            }
-            order = self.guard.session().order_now();
-        }
-        if self.moved_away {
-            return Poll::Ready(End::Cut);
+        if let Err(end) = self.run(context) {
+            return Poll::Ready(end);
         }
         let answered = self.ops.is_empty() && self.output.is_empty() && !self.unflushed;
         if answered && (self.closing || self.draining) {
@@ -284,6 +250,28 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         }
         self.account.settle(self.used());
         if self.coalescer.is_waiting() { Poll::Pending } else { self.poll_stall(context) }
+    }
+
+    /// Does all that is possible without waiting.
+    fn run(&mut self, context: &mut Context<'_>) -> Result<(), End> {
+        let mut order = self.guard.session().order(context);
+        while order < Order::Cut {
+            self.draining = order == Order::Drain;
+            let mut progress = self.collect(context)?;
+            progress |= self.send(context)?;
+            if !self.closing && !self.draining {
+                progress |= self.receive(context)?;
+            }
+            if !progress {
+                let charges = self.ops.notes_mut().map(|note| &mut note.charge);
+                let checked = self.load.check(context, &self.env, &*self.export, self.guard.session(), charges);
+                if !checked.map_err(|Abandoned| End::Lost)? && !self.moved_away {
+                    return Ok(());
+                }
+            }
+            order = self.guard.session().order_now();
+        }
+        Err(End::Cut)
     }
 
     /// The changes that are still in flight. Nobody waits for their answers, so reads are dropped.
@@ -304,13 +292,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
     }
 
     /// Answers what has completed.
-    fn collect(&mut self, context: &mut Context<'_>) -> bool {
+    fn collect(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         let mut progress = false;
         while let Poll::Ready((note, outcome)) = self.ops.poll_next(context) {
             self.answer(note, outcome);
             progress = true;
         }
-        progress
+        if self.moved_away { Err(End::Cut) } else { Ok(progress) }
     }
 
     /// Sends what is queued, as far as the socket takes it. While requests are running, other tasks may first complete more.
@@ -457,9 +445,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             // A read of nothing is answered in the style of reads, but no export needs to know such a thing.
             Command::Read { length: 0, .. } => {
                 self.load.remove(note.charge);
-                reply::read(&mut self.output, self.rules.style, echo, 0, true, Vec::new());
-                self.uncounted.requests += 1;
-                return;
+                return reply::read(&mut self.output, self.rules.style, echo, 0, true, Vec::new());
             }
             Command::Read { offset, length, .. } => Work::Read(export.read(offset, length)),
             Command::Cache { offset, length } => {
@@ -481,9 +467,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             }
             Command::Nothing | Command::StatusChoice { .. } | Command::Disconnect => {
                 self.load.remove(note.charge);
-                reply::done(&mut self.output, self.rules.style, echo);
-                self.uncounted.requests += 1;
-                return;
+                return reply::done(&mut self.output, self.rules.style, echo);
             }
         };
         self.load.watch(&mut note.charge, !work.is_change());
@@ -497,11 +481,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         }
     }
 
-    fn change<F>(&self, change: F) -> Work
-    where
-        F: FnOnce(&dyn Export) -> BoxFuture<'static, OpResult<()>> + Send + 'static,
-    {
-        Work::Change(self.guard.change(&self.env, self.limits.writer_leaves_within, &self.export, change))
+    fn change(&self, change: impl FnOnce(&dyn Export) -> Outcome<()> + Send + 'static) -> Work {
+        Work::Change(self.guard.change(&self.export, change))
     }
 
     /// Whether the client still waits for data that is offline. A connection at its limits would not read the end of its stream.
@@ -509,10 +490,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         !(self.has_time_limit || self.closing || self.draining || self.guard.session().has_hung_up())
     }
 
-    fn answer(&mut self, note: Note, outcome: Outcome) {
+    fn answer(&mut self, note: Note, outcome: Completion) {
         if outcome.is_unavailable() && self.is_patient() {
             return match outcome {
-                Outcome::Paused => self.start(note),
+                Completion::Paused => self.start(note),
                 _ => self.wait_for(note, Work::pause(&self.env)),
             };
         }
@@ -520,19 +501,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         self.load.remove(charge);
         let (output, style) = (&mut self.output, self.rules.style);
         let result = match (outcome, command) {
-            (Outcome::Read(Ok(pieces)), Command::Read { length, fragment, .. }) => {
+            (Completion::Read(Ok(pieces)), Command::Read { length, fragment, .. }) => {
                 if reply::pieces_fit(&pieces, length) {
-                    reply::read(output, style, echo, length, fragment, pieces);
-                    self.uncounted.requests += 1;
-                    self.uncounted.read_bytes += u64::from(length);
-                    return;
+                    return reply::read(output, style, echo, length, fragment, pieces);
                 }
                 tracing::error!(offset = echo.offset, length, "the export returned the wrong length for a read");
                 Err(ExportError::Io)
             }
-            (Outcome::Status(Ok(maps)), Command::Status { length, one, .. }) => {
+            (Completion::Status(Ok(maps)), Command::Status { length, one, .. }) => {
                 if reply::status(output, style, echo, length, one, maps) {
-                    self.uncounted.requests += 1;
                     return;
                 }
                 tracing::error!(
@@ -542,19 +519,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                 );
                 Err(ExportError::Io)
             }
-            (Outcome::Read(result), _) => result.map(drop),
-            (Outcome::Status(result), _) => result.map(drop),
-            (Outcome::Change(result), _) => result,
-            (Outcome::Paused, _) => Err(ExportError::Unavailable),
+            (Completion::Read(result), _) => result.map(drop),
+            (Completion::Status(result), _) => result.map(drop),
+            (Completion::Change(result), _) => result,
+            (Completion::Paused, _) => Err(ExportError::Unavailable),
         };
         match result {
-            Ok(()) => {
-                reply::done(output, style, echo);
-                self.uncounted.requests += 1;
-                if let Command::Write { length, .. } = command {
-                    self.uncounted.written_bytes += u64::from(length);
-                }
-            }
+            Ok(()) => reply::done(output, style, echo),
             // Who connects again sends it again.
             Err(_) if self.draining => {}
             Err(error) => match Errno::of(error) {
@@ -567,7 +538,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
     fn refuse(&mut self, echo: Echo, refusal: Refusal) {
         tracing::debug!(offset = echo.offset, errno = refusal.errno as u32, reason = refusal.reason, "request refused");
         reply::error(&mut self.output, self.rules.style, echo, refusal);
-        self.uncounted.requests += 1;
     }
 
     /// Gives up a peer that neither reads its replies nor sends the rest of a payload, or that waits for another one to
@@ -612,7 +582,6 @@ fn reason(error: ExportError) -> &'static str {
     match error {
         ExportError::Invalid => "invalid request",
         ExportError::NoSpace => "no space left",
-        ExportError::NotSupported => "not supported",
         ExportError::ReadOnly => "the export is read-only",
         ExportError::Io | ExportError::Unavailable => "input/output error",
         ExportError::Taken => "another client is writing to the volume",

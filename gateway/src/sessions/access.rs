@@ -1,14 +1,15 @@
 //! Applies the rules of a [`Gate`](crate::gate::Gate) to connections, and bounds those that are not authorized yet
 //! (docs/design/security.md#client-certificates).
 
-use super::{Guard, Order, Peer, Session, Sessions, Table, Tenants};
-use crate::export::{Export, ExportInfo, Exports, OpenError};
+use super::{Guard, Order, Peer, Session, Sessions, Table};
+use crate::export::{Export, ExportInfo, Exports, OpenError, Opened};
 use crate::gate::{DEVICE_SUFFIX, Pass, Permission, RECONNECTS_SUFFIX, requested};
-use crate::observer::{CERTIFICATE_SEPARATOR, Opened};
+use crate::observer::{CERTIFICATE_SEPARATOR, Requester};
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
+use xsan_env::Mutex;
 use xsan_env::descriptors::Purpose;
 
 /// TCP connections that have not been permitted to open an export.
@@ -35,13 +36,9 @@ impl Access {
         self.is_read_only.load(Ordering::Relaxed)
     }
 
-    fn opened(&self) -> MutexGuard<'_, Option<(String, Permission)>> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn is_revoked(&self) -> bool {
         let Some(pass) = self.pass.get() else { return false };
-        self.opened().as_ref().is_some_and(|(key, permission)| pass.permission_by_key(key) < Some(*permission))
+        self.opened.lock().as_ref().is_some_and(|(key, permission)| pass.permission_by_key(key) < Some(*permission))
     }
 }
 
@@ -86,17 +83,12 @@ impl Table {
 impl Sessions {
     /// The most connections that the limits permit now. Each has a socket, and a copy of it to watch.
     pub(super) fn capacity(&self) -> usize {
-        self.connections_max.min(Purpose::NewClient.limit() / 2)
-    }
-
-    /// Only the first call has an effect.
-    pub(crate) fn set_tenants(&self, tenants: Tenants) {
-        let _ = self.tenants.set(tenants);
+        self.limits.connections_max.min(Purpose::NewClient.limit() / 2)
     }
 
     /// Closes the connections that have lost a permission, or whose clients are fenced.
     pub(crate) fn review(&self) {
-        let sessions: Vec<_> = self.lock().open.values().map(|entry| Arc::clone(&entry.session)).collect();
+        let sessions: Vec<_> = self.table.lock().open.values().map(|entry| Arc::clone(&entry.session)).collect();
         for session in sessions.iter().filter(|session| session.access.is_revoked() || session.is_fenced()) {
             if session.give(Order::Cut) {
                 tracing::warn!(peer = session.peer.address, "closing a connection whose access was revoked or fenced");
@@ -114,7 +106,7 @@ impl Guard {
     /// Whether this user has at most three quarters of the connections. The rest is for other guests, and for root.
     pub(crate) fn is_within_share_of(&self, uid: u32) -> bool {
         let _ = self.session.access.uid.set(uid);
-        let table = self.sessions.lock();
+        let table = self.sessions.table.lock();
         let own = table.open.values().filter(|entry| entry.session.access.uid.get() == Some(&uid));
         own.count() <= self.sessions.capacity() - self.sessions.capacity() / 4
     }
@@ -148,12 +140,18 @@ impl Guard {
             let _ = pass?.check_open(name).await;
             return None;
         };
-        let permission = permission.min(wanted);
-        exports.info(name, self.peer().transport).await.map(|info| permission.limit_info(info))
+        let info = exports.info(name, self.peer().transport).await?;
+        Some(ExportInfo { read_only: info.read_only || permission.min(wanted) == Permission::ReadOnly, ..info })
+    }
+
+    /// Describes the export that it has opened, as far as it may use it.
+    pub(crate) fn describe(&self, export: &dyn Export) -> ExportInfo {
+        let info = export.info();
+        ExportInfo { read_only: info.read_only || self.session.access.is_read_only(), ..info }
     }
 
     /// Opens an export, unless the rules or the observer refuse this client.
-    pub(crate) async fn open(&self, exports: &dyn Exports, name: &str) -> Result<Arc<dyn Export>, OpenError> {
+    pub(crate) async fn open(&self, exports: &dyn Exports, name: &str) -> Opened {
         self.session.reconnects.store(name.ends_with(RECONNECTS_SUFFIX), Ordering::Relaxed);
         self.session.is_device.store(name.ends_with(DEVICE_SUFFIX), Ordering::Relaxed);
         let (name, mut permission) = requested(name);
@@ -164,7 +162,7 @@ impl Guard {
             permission = permission.min(pass.permission(name).ok_or(OpenError::NotFound)?);
         }
         self.join_tenant(name, pass.is_some())?;
-        self.sessions.lock().unauthorized.remove(&self.session.id);
+        self.sessions.table.lock().unauthorized.remove(&self.session.id);
         if let Some(answer) = self.fence(name, permission).await {
             return answer;
         }
@@ -181,47 +179,46 @@ impl Guard {
         if let Some(pass) = pass {
             // The name may belong to another export by now. Under this lock, a concurrent review either sees the export or
             // precedes the decision.
-            let (key, mut opened) = (export.key(), self.session.access.opened());
+            let (key, mut opened) = (export.key(), self.session.access.opened.lock());
             permission = permission.min(pass.permission_by_key(&key).ok_or(OpenError::NotFound)?);
             // A client that cannot write loses nothing by a downgrade.
             *opened = Some((key, if export.info().read_only { Permission::ReadOnly } else { permission }));
         }
         self.session.access.is_read_only.store(permission == Permission::ReadOnly, Ordering::Relaxed);
-        Ok(permission.limit(export))
+        Ok(export)
     }
 
-    async fn open_for_writing(&self, exports: &dyn Exports, name: &str) -> Result<Arc<dyn Export>, OpenError> {
+    async fn open_for_writing(&self, exports: &dyn Exports, name: &str) -> Opened {
         let Some(observer) = self.sessions.observer.get() else {
             return exports.open(name, self.peer().transport).await;
         };
-        let peer = &self.observed_peer();
-        if let Some(why) = Arc::clone(observer).refusal(name, peer).await {
+        let peer = &self.requester(true).peer;
+        if let Some(why) = observer.refusal(name, peer).await {
             return Err(OpenError::Unavailable(why));
         }
         let opened = exports.open(name, peer.transport).await;
         if matches!(opened, Err(OpenError::Unavailable(_))) {
-            Arc::clone(observer).refused(name, peer).await;
+            observer.refused(name, peer).await;
         }
         opened
     }
 
     async fn fence(&self, name: &str, permission: Permission) -> Option<Opened> {
-        let (observer, is_device) = (self.sessions.observer.get()?, self.session.is_device.load(Ordering::Relaxed));
-        let answer =
-            Arc::clone(observer).fence(name, &self.observed_peer(), permission == Permission::ReadWrite, is_device);
-        Some(answer.await?.map(|export| permission.limit(export)))
+        let may_write = permission == Permission::ReadWrite;
+        let substitute = self.sessions.observer.get()?.fence(name, &self.requester(may_write)).await?;
+        Some(substitute.inspect(|_| self.session.access.is_read_only.store(!may_write, Ordering::Relaxed)))
     }
 
     /// What the client gets if it has lost the export that it wants to compare with.
     pub(crate) async fn fence_of_base(&self, name: &str) -> Option<Opened> {
-        Arc::clone(self.sessions.observer.get()?).fence(name, &self.observed_peer(), false, false).await
+        self.sessions.observer.get()?.fence(name, &Requester { is_device: false, ..self.requester(false) }).await
     }
 
-    pub(super) fn observed_peer(&self) -> Peer {
+    pub(super) fn requester(&self, may_write: bool) -> Requester {
         let mut peer = self.peer().clone();
         if let Some(client) = self.session.access.pass.get().and_then(|pass| pass.client()) {
             peer.address.extend([CERTIFICATE_SEPARATOR, client]);
         }
-        peer
+        Requester { peer, may_write, is_device: self.session.is_device.load(Ordering::Relaxed) }
     }
 }

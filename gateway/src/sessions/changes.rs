@@ -1,13 +1,10 @@
 //! What precedes a change of an export: the right to write (P12), and the preparations of the export and the observer.
 
 use super::{Guard, LOOKS, Order, Standing};
-use crate::export::{Export, ExportError};
+use crate::export::{Export, ExportError, Outcome, ready};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-use xsan_env::Env;
-use xsan_env::runtime::BoxFuture;
 
 impl Guard {
     /// Waits for the right to change the export (P12). A client has it from its first change until its last connection
@@ -16,7 +13,8 @@ impl Guard {
     /// # Errors
     /// `Taken`: another client has it, and goes on. `Moved`: nobody is there to be answered, or this connection may be
     /// one that its client has given up.
-    pub(crate) async fn claim(&self, env: &Env, patience: Duration, export: &dyn Export) -> Result<(), ExportError> {
+    async fn claim(&self, export: &dyn Export) -> Result<(), ExportError> {
+        let (env, patience) = (&self.sessions.env, self.sessions.limits.writer_leaves_within);
         loop {
             let mut left = pin!(self.sessions.left.notified());
             left.as_mut().enable();
@@ -24,7 +22,7 @@ impl Guard {
                 return Err(ExportError::Moved);
             }
             let (is_shared, now) = (export.is_shared(), env.now());
-            let standing = self.sessions.lock().claim(self.session.id, is_shared, now, patience);
+            let standing = self.sessions.table.lock().claim(self.session.id, is_shared, now, patience);
             match standing {
                 Standing::Writes => {
                     self.observed.get().inspect(|connection| connection.writes());
@@ -40,22 +38,20 @@ impl Guard {
     }
 
     /// A change starts at once if the connection has the right to make any, else when it has got it.
-    pub(crate) fn change<F>(
-        self: &Arc<Self>,
-        env: &Env,
-        patience: Duration,
-        export: &Arc<dyn Export>,
-        change: F,
-    ) -> BoxFuture<'static, Result<(), ExportError>>
+    pub(crate) fn change<F>(self: &Arc<Self>, export: &Arc<dyn Export>, change: F) -> Outcome<()>
     where
-        F: FnOnce(&dyn Export) -> BoxFuture<'static, Result<(), ExportError>> + Send + 'static,
+        F: FnOnce(&dyn Export) -> Outcome<()> + Send + 'static,
     {
-        if self.session.goes_on(env) && self.is_prepared() {
+        if self.session.goes_on(&self.sessions.env) && self.is_prepared() {
             return change(&**export);
         }
-        let (guard, export, env) = (Arc::clone(self), Arc::clone(export), env.clone());
+        if self.session.access.is_read_only() {
+            // It must not become the writer, for whom others would wait.
+            return ready(Err(ExportError::ReadOnly));
+        }
+        let (guard, export) = (Arc::clone(self), Arc::clone(export));
         Box::pin(async move {
-            guard.claim(&env, patience, &*export).await?;
+            guard.claim(&*export).await?;
             while let Some(connection) = guard.observed.get().filter(|_| !guard.is_prepared()) {
                 let turn = guard.preparing.lock().await;
                 if !guard.is_prepared() {
@@ -65,7 +61,7 @@ impl Guard {
                 }
                 drop(turn);
                 // Its client may have left meanwhile.
-                guard.claim(&env, patience, &*export).await?;
+                guard.claim(&*export).await?;
             }
             change(&*export).await
         })

@@ -4,8 +4,8 @@ use super::Guard;
 use crate::admission::Admission;
 use crate::export::OpenError;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
-use xsan_env::{descriptors, lock};
+use std::sync::{Arc, Weak};
+use xsan_env::{Mutex, descriptors};
 use xsan_types::share;
 
 /// One tenant may use this fraction of the request memory.
@@ -38,10 +38,10 @@ impl Guard {
     /// Counts the connection for the tenant of an export. One that `is_limited` is refused beyond that tenant's share.
     pub(super) fn join_tenant(&self, export: &str, is_limited: bool) -> Result<(), OpenError> {
         let Some(tenants) = self.sessions.tenants.get() else { return Ok(()) };
-        let mut own = lock(&self.session.access.tenant);
+        let mut own = self.session.access.tenant.lock();
         *own = None;
         let Some(name) = (tenants.owner_of)(export) else { return Ok(()) };
-        let mut by_name = lock(&tenants.by_name);
+        let mut by_name = tenants.by_name.lock();
         by_name.retain(|_, tenant| tenant.strong_count() > 0);
         let count = by_name.get(&name).map_or(0, Weak::strong_count);
         if is_limited && !share::admits(count, by_name.values().map(Weak::strong_count).sum(), self.sessions.capacity())
@@ -59,6 +59,6 @@ impl Guard {
 
     /// The budget of its requests: that of its tenant, or else the gateway's.
     pub(crate) fn budget(&self, gateway: &Admission) -> Admission {
-        lock(&self.session.access.tenant).as_ref().map_or(gateway, |tenant| &tenant.memory).clone()
+        self.session.access.tenant.lock().as_ref().map_or(gateway, |tenant| &tenant.memory).clone()
     }
 }

@@ -13,9 +13,9 @@ use super::queue::{Chain, Queue};
 use super::request::{Asked, Range, Status, answer, identity};
 use super::tracking::{Kept, Tracked};
 use crate::admission::Account;
-use crate::export::{Export, ExportError, OpenError, ReadPiece};
+use crate::export::{Export, ExportError, OpenError, Outcome, ReadPiece, ready};
 use crate::load::{Abandoned, Charge, Load};
-use crate::nbd::transmission::{Outcome, Work};
+use crate::nbd::transmission::{Completion, Work, finish};
 use crate::server::Shared;
 use crate::sessions::{Guard, Order};
 use crate::turns::Turn;
@@ -137,14 +137,12 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
     let name = shared.exports.list().await.into_iter().next().map(|(name, _)| name).unwrap_or_default();
     let mut retries = 0..ADMISSION_RETRIES;
     let export = loop {
-        let opened = guard.open(&*shared.exports, &name);
-        let export = match guard.unless_ended(opened).await {
+        let export = match guard.unless_ended(guard.open(&*shared.exports, &name)).await {
             Ok(Ok(export)) => export,
             Ok(Err(OpenError::NotFound)) | Err(_) => return,
             // QEMU connects again by itself.
             Ok(Err(OpenError::Unavailable(why) | OpenError::NotYet(why))) => {
-                tracing::info!(volume = name, why, "cannot serve the volume over vhost-user");
-                return;
+                return tracing::info!(volume = name, why, "cannot serve the volume over vhost-user");
             }
         };
         match guard.announce(&export.key(), None).await {
@@ -167,7 +165,7 @@ async fn transmit(shared: Arc<Shared>, stream: Stream, export: Arc<dyn Export>, 
     let mut device = Device {
         account: budget.account(),
         size: export.info().size,
-        is_read_only: export.info().read_only,
+        is_read_only: guard.describe(&*export).read_only,
         stream,
         export,
         guard: Arc::clone(&guard),
@@ -186,7 +184,7 @@ async fn transmit(shared: Arc<Shared>, stream: Stream, export: Arc<dyn Export>, 
         worker: LastWorker::default(),
         shared,
     };
-    let end = poll_fn(|context| device.poll_run(context)).await;
+    let end = poll_fn(|context| device.run(context).map_or_else(Poll::Ready, |()| Poll::Pending)).await;
     let Device { mut ops, export, stream, .. } = device;
     guard.depart();
     export.client_left();
@@ -198,22 +196,10 @@ async fn transmit(shared: Arc<Shared>, stream: Stream, export: Arc<dyn Export>, 
         End::Broken(why) => tracing::warn!(volume = name, why, unfinished = ops.len(), "vhost-user connection failed"),
         end => tracing::info!(volume = name, ?end, unfinished = ops.len(), "vhost-user client disconnected"),
     }
-    // P12: the place is free only when nothing of this connection can land any more.
-    poll_fn(|context| {
-        while ops.poll_next(context).is_ready() {}
-        if ops.is_empty() || guard.session().order(context) == Order::Kill { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
+    finish(ops, &guard).await;
 }
 
 impl Device {
-    fn poll_run(&mut self, context: &mut Context<'_>) -> Poll<End> {
-        match self.run(context) {
-            Ok(()) => Poll::Pending,
-            Err(end) => Poll::Ready(end),
-        }
-    }
-
     /// Lets this worker watch the socket and the queues, so that their events need no other thread.
     fn register_here(&mut self) -> std::io::Result<()> {
         for ring in &mut self.rings {
@@ -341,25 +327,20 @@ impl Device {
         }
     }
 
-    fn change<F>(&self, change: F) -> Work
-    where
-        F: FnOnce(&dyn Export) -> xsan_env::runtime::BoxFuture<'static, Result<(), ExportError>> + Send + 'static,
-    {
-        if self.is_read_only {
-            // It must not become the writer, for whom others would wait.
-            return Work::Change(Box::pin(std::future::ready(Err(ExportError::ReadOnly))));
-        }
-        let patience = self.shared.limits.writer_leaves_within;
-        Work::Change(self.guard.change(&self.shared.env, patience, &self.export, change))
+    fn change(&self, change: impl FnOnce(&dyn Export) -> Outcome<()> + Send + 'static) -> Work {
+        // A read-only client must not become the writer, for whom others would wait.
+        Work::Change(if self.is_read_only {
+            ready(Err(ExportError::ReadOnly))
+        } else {
+            self.guard.change(&self.export, change)
+        })
     }
 
-    fn change_each<F>(&self, ranges: Vec<Range>, change: F) -> Work
-    where
-        F: Fn(&dyn Export, Range) -> xsan_env::runtime::BoxFuture<'static, Result<(), ExportError>>
-            + Send
-            + Sync
-            + 'static,
-    {
+    fn change_each(
+        &self,
+        ranges: Vec<Range>,
+        change: impl Fn(&dyn Export, Range) -> Outcome<()> + Send + 'static,
+    ) -> Work {
         self.change(move |export| {
             let all: Vec<_> = ranges.into_iter().map(|range| change(export, range)).collect();
             Box::pin(async move { futures::future::try_join_all(all).await.map(drop) })
@@ -375,21 +356,20 @@ impl Device {
         Ok(progress)
     }
 
-    fn answer(&mut self, note: Note, outcome: Outcome) -> Result<(), End> {
+    fn answer(&mut self, note: Note, outcome: Completion) -> Result<(), End> {
         let result = match outcome {
             // QEMU repeats it on its next connection.
             _ if outcome.is_unavailable() && self.guard.session().order_now() != Order::Run => return Err(End::Cut),
-            Outcome::Paused => return self.start(note),
-            Outcome::Read(result) => result,
-            Outcome::Change(result) => result.map(|()| Vec::new()),
-            Outcome::Status(result) => result.map(|_| Vec::new()),
+            Completion::Paused => return self.start(note),
+            Completion::Read(result) => result,
+            Completion::Change(result) => result.map(|()| Vec::new()),
+            Completion::Status(result) => result.map(|_| Vec::new()),
         };
         match result {
             Ok(data) => self.finish(note, Status::Done, &data),
             // Whoever serves it now does it once QEMU has connected there.
             Err(ExportError::Moved) => Err(End::Cut),
             Err(ExportError::Unavailable) => self.wait_for(note, Work::pause(&self.shared.env)),
-            Err(ExportError::NotSupported) => self.finish(note, Status::NotSupported, &[]),
             Err(_) => self.finish(note, Status::Failed, &[]),
         }
     }
@@ -405,7 +385,7 @@ impl Device {
         }
         running.queue.give_back(&self.ram, chain.head, written)?;
         if let Some(tracked) = &running.tracked {
-            tracked.answered(chain.head, running.queue.next_used());
+            tracked.answered(chain.head, running.queue.next_used);
         }
         running.under_way -= 1;
         running.has_news = true;

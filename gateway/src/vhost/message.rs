@@ -67,7 +67,6 @@ pub(super) enum Request {
     },
     SetKick {
         queue: usize,
-        has_file: bool,
     },
     SetCall {
         queue: usize,
@@ -186,10 +185,8 @@ impl Request {
             }
             10 => Self::SetQueueNext { queue: input.u32()? as usize, next: input.u32()? as u16 },
             11 => Self::StopQueue { queue: input.u32()? as usize },
-            12 | 13 => {
-                let (queue, has_file) = input.queue_with_file()?;
-                if header.code == 12 { Self::SetKick { queue, has_file } } else { Self::SetCall { queue, has_file } }
-            }
+            12 => Self::SetKick { queue: input.queue_with_file()?.0 },
+            13 => input.queue_with_file().map(|(queue, has_file)| Self::SetCall { queue, has_file })?,
             15 => Self::GetProtocolFeatures,
             16 => Self::SetProtocolFeatures(input.u64()?),
             17 => Self::CountQueues,
@@ -230,7 +227,7 @@ mod tests {
         let numbers = |words: &[u64]| words.iter().flat_map(|word| word.to_ne_bytes()).collect::<Vec<u8>>();
         let region = Region { guest: 1 << 32, bytes: 2, user: 3, offset: 4 };
         assert_eq!(parse(5, &numbers(&[1, 1 << 32, 2, 3, 4])).expect("read"), Request::SetMemory(vec![region]));
-        assert_eq!(parse(12, &numbers(&[7])).expect("read"), Request::SetKick { queue: 7, has_file: true });
+        assert_eq!(parse(12, &numbers(&[7])).expect("read"), Request::SetKick { queue: 7 });
         assert_eq!(parse(13, &numbers(&[0x102])).expect("read"), Request::SetCall { queue: 2, has_file: false });
         let tracking = Tracking { bytes: 9, offset: 0, queues: 2, queue_size: 128 };
         assert_eq!(parse(31, &tracking.payload()).expect("read"), Request::GetTracking(tracking));

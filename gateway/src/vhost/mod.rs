@@ -1,10 +1,8 @@
-//! The same volumes as virtio disks (vhost-user-blk): QEMU shares its guest's memory and request queues,
-//! and nothing goes through a socket but
-//! their description. docs/protocol/vhost-user.md tells what of the specification is built.
+//! Serves volumes as virtio disks over vhost-user (docs/protocol/vhost-user.md). QEMU shares its guest's memory and request queues,
+//! and only their description passes through the socket.
 //!
-//! Reading order: `message` (what QEMU says), `memory`, `queue` (how a guest's requests come and go),
-//! `request` (what they ask), `tracking` (what
-//! outlives this process), `device` (all of that for one guest).
+//! Reading order: `message` (QEMU's requests), `memory`, `queue` (virtqueues), `request` (the guest's requests), `tracking` (requests
+//! that outlive this process), `device` (one guest's disk).
 
 pub mod client;
 mod device;

@@ -40,8 +40,8 @@ pub(super) struct Queue {
     size: u16,
     /// Both sides say by a number at which entry they want to be told next.
     by_index: bool,
-    next_available: u16,
-    next_used: u16,
+    pub next_available: u16,
+    pub next_used: u16,
     /// `next_used` when the guest was told last.
     reported: u16,
 }
@@ -65,18 +65,6 @@ impl Queue {
         }
         let next_used = ram.load(behind(place.used, 2))?;
         Ok(Self { place, size, by_index, next_available, next_used, reported: next_used })
-    }
-
-    pub(super) fn next_available(&self) -> u16 {
-        self.next_available
-    }
-
-    pub(super) fn next_used(&self) -> u16 {
-        self.next_used
-    }
-
-    pub(super) fn set_next_available(&mut self, next: u16) {
-        self.next_available = next;
     }
 
     /// The head of the next request.

@@ -116,7 +116,7 @@ async fn the_empty_name_is_the_only_export() {
     let mut client = world.haggle().await.go("").await.expect("the default export");
     assert_eq!(client.description().name.as_deref(), Some(NAME));
     assert_eq!(client.read(0, 512).await.expect("read").len(), 512);
-    assert_eq!(world.server.clients(NAME).len(), 1);
+    assert_eq!(world.server.sessions().clients(NAME).len(), 1);
 }
 
 #[tokio::test]

@@ -140,7 +140,7 @@ proptest! {
             prop_assert!(payload(&got.1) == payload(&want.1));
         }
         prop_assert_eq!(found.len(), expected.len());
-        prop_assert!(input.is_between());
+        prop_assert!(!input.wasting() && input.header() == Ok(None));
     }
 
     #[test]

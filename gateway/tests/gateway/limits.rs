@@ -111,7 +111,7 @@ async fn the_budget_of_the_gateway_stops_connections_and_lets_them_go_on() {
     };
     tokio::join!(wait(&mut one, mine), wait(&mut other, others));
     drop((one, other));
-    world.server.disconnect(NAME).await;
+    world.server.sessions().disconnect(NAME).await;
     assert_eq!(world.server.bytes_under_way(), 0, "everything came back");
 }
 
@@ -180,6 +180,6 @@ async fn nothing_is_taken_from_a_client_that_only_connects() {
     let world = World::new();
     let client = world.connect(Style::Extended).await;
     assert_eq!(world.server.bytes_under_way(), 0);
-    assert!(world.server.disconnect("other").now_or_never().is_some());
+    assert!(world.server.sessions().disconnect("other").now_or_never().is_some());
     drop(client);
 }

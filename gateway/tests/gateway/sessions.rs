@@ -52,7 +52,7 @@ async fn the_first_change_waits_for_what_an_older_connection_has_begun() {
         old.send(request).await.expect("sent");
         world.export.wait_started(1).await;
         // Under whatever name it comes.
-        world.export.inner.rename("renamed");
+        world.export.inner.info.lock().name = "renamed".into();
         let mut new = world.connect_to("renamed", style).await;
         let newer = new.write_request(0, &[2; 4096], 0);
         let newer = new.send(newer).await.expect("sent");
@@ -67,7 +67,7 @@ async fn the_first_change_waits_for_what_an_older_connection_has_begun() {
         world.export.release();
         assert_eq!(new.wait(newer).await.expect("answered").error, None);
         assert_eq!(third.await.read(0, 4096).await.expect("read"), [2; 4096]);
-        assert_eq!(world.server.clients(NAME).len(), 2);
+        assert_eq!(world.server.sessions().clients(NAME).len(), 2);
     }
 }
 
@@ -83,7 +83,7 @@ async fn a_second_client_reads_and_is_kept_from_changing_anything() {
         let refused = second.write(0, &[2; 512], 0);
         assert_eq!(while_writing(&mut writer, refused).await.expect_err("refused").errno(), Some(1), "EPERM");
         assert_eq!(second.command(command::TRIM, 0, 4096, 0).await.expect_err("refused").errno(), Some(1));
-        assert_eq!(world.server.clients(NAME)[1].kept_out_by, Some(process(1).address));
+        assert_eq!(world.server.sessions().clients(NAME)[1].kept_out_by, Some(process(1).address));
         writer.write(0, &[3; 512], 0).await.expect("the first goes on");
         world.connect_as(process(1), style).await.write(512, &[3; 512], 0).await.expect("from the same process");
         // What it has read is old by now, also when the writer has left.
@@ -101,7 +101,7 @@ async fn a_refused_client_does_not_get_the_disk_by_a_reconnect_of_all() {
     let mut second = world.connect_as(process(2), Style::Simple).await;
     let refused = second.write(0, &[2; 512], 0);
     while_writing(&mut writer, refused).await.expect_err("refused");
-    world.server.reconnect(NAME, GRACE).await;
+    world.server.sessions().reconnect(NAME, GRACE).await;
     assert!(is_closed(writer.stream()).await, "it shall see what is new");
     assert_eq!(second.write(0, &[2; 512], 0).await.expect_err("still").errno(), Some(1), "EPERM");
     world.connect_as(process(1), Style::Simple).await.write(0, &[3; 512], 0).await.expect("its disk");
@@ -115,7 +115,7 @@ async fn what_waits_learns_that_its_client_has_left_however_the_connection_ended
     let request = client.write_request(0, &[1; 512], 0);
     client.send(request).await.expect("sent");
     world.export.wait_started(1).await;
-    let mut cut = pin!(world.server.disconnect(NAME));
+    let mut cut = pin!(world.server.sessions().disconnect(NAME));
     assert!(cut.as_mut().now_or_never().is_none(), "the write is under way");
     assert!(is_closed(client.stream()).await);
     assert!(world.export.client_has_left());
@@ -155,12 +155,12 @@ async fn a_change_of_a_client_that_left_while_it_waited_is_not_made() {
 async fn clients_of_all_names_are_counted_and_cut_by_the_key() {
     let world = World::new();
     let mut old = world.connect(Style::Extended).await;
-    world.export.inner.rename("renamed");
+    world.export.inner.info.lock().name = "renamed".into();
     let mut new = world.connect_to("renamed", Style::Extended).await;
     assert!(old.read(0, 512).await.is_ok(), "a new name cuts nobody");
-    assert_eq!(world.server.clients(&world.export.key()).len(), 2);
-    assert!(world.server.clients("renamed").is_empty(), "a name is no key");
-    world.server.disconnect(&world.export.key()).await;
+    assert_eq!(world.server.sessions().clients(&world.export.key()).len(), 2);
+    assert!(world.server.sessions().clients("renamed").is_empty(), "a name is no key");
+    world.server.sessions().disconnect(&world.export.key()).await;
     assert!(is_closed(old.stream()).await && is_closed(new.stream()).await);
     assert_eq!(world.server.connections(), 0);
 }
@@ -170,13 +170,13 @@ async fn another_export_that_got_the_name_has_its_own_clients() {
     let other = Arc::new(MemoryExport::new("other", SIZE, false, pool()));
     let world = World::beside(false, [Arc::clone(&other) as Arc<dyn Export>]);
     let mut old = world.connect(Style::Simple).await;
-    world.export.inner.rename("renamed");
-    other.rename(NAME);
+    world.export.inner.info.lock().name = "renamed".into();
+    other.info.lock().name = NAME.into();
     let mut new = world.connect(Style::Simple).await;
     assert!(old.read(0, 512).await.is_ok(), "nobody came for its export");
-    let counted = |key: &str| world.server.clients(key).len();
+    let counted = |key: &str| world.server.sessions().clients(key).len();
     assert_eq!((counted(&world.export.key()), counted(&other.key())), (1, 1));
-    world.server.disconnect(&other.key()).await;
+    world.server.sessions().disconnect(&other.key()).await;
     assert!(is_closed(new.stream()).await);
     assert!(old.read(0, 512).await.is_ok(), "it was not meant");
 }
@@ -200,7 +200,7 @@ async fn multi_conn_clients_share_and_see_each_others_writes() {
     other.flush().await.expect("flushed");
     assert_eq!(other.read(0, 512).await.expect("read"), [3; 512]);
     assert!(one.read(0, 512).await.is_ok());
-    assert_eq!(world.server.clients(NAME).len(), 2);
+    assert_eq!(world.server.sessions().clients(NAME).len(), 2);
 }
 
 #[tokio::test]
@@ -212,7 +212,7 @@ async fn a_client_that_vanishes_frees_its_place_when_its_requests_are_done() {
     client.send(request).await.expect("sent");
     world.export.wait_started(1).await;
     drop(client);
-    let mut gone = Box::pin(world.server.disconnect(NAME));
+    let mut gone = Box::pin(world.server.sessions().disconnect(NAME));
     assert!(gone.as_mut().now_or_never().is_none(), "its write is still under way");
     world.export.release();
     gone.await;
@@ -223,9 +223,9 @@ async fn a_client_that_vanishes_frees_its_place_when_its_requests_are_done() {
 async fn disconnect_cuts_every_client_of_the_export() {
     let world = World::new();
     let (mut one, mut other) = (world.connect(Style::Extended).await, world.connect(Style::Simple).await);
-    world.server.disconnect(NAME).await;
+    world.server.sessions().disconnect(NAME).await;
     assert!(is_closed(one.stream()).await && is_closed(other.stream()).await);
-    assert!(world.server.clients(NAME).is_empty());
+    assert!(world.server.sessions().clients(NAME).is_empty());
     assert!(world.connect(Style::Simple).await.read(0, 512).await.is_ok(), "a later client is welcome");
 }
 
@@ -263,8 +263,8 @@ async fn clients_that_shall_connect_again_are_answered_first_and_then_see_the_ne
     let request = client.write_request(0, &[1; 512], 0);
     let request = client.send(request).await.expect("sent");
     world.export.wait_started(1).await;
-    world.export.inner.resize(2 * SIZE);
-    let mut reconnecting = Box::pin(world.server.reconnect(NAME, GRACE));
+    world.export.inner.info.lock().size = 2 * SIZE;
+    let mut reconnecting = Box::pin(world.server.sessions().reconnect(NAME, GRACE));
     assert!(reconnecting.as_mut().now_or_never().is_none());
     world.export.release();
     assert_eq!(client.wait(request).await.expect("answered").error, None);
@@ -314,7 +314,7 @@ async fn a_unix_socket_serves_many_clients_and_goes_away_with_the_server() {
         let read = clients[11 - usize::from(value)].read(u64::from(value) * 512, 512).await.expect("read");
         assert_eq!(read, [value; 512]);
     }
-    assert!(world.server.clients(NAME)[0].peer.address.starts_with("unix:pid="));
+    assert!(world.server.sessions().clients(NAME)[0].peer.address.starts_with("unix:pid="));
     world.server.shutdown(GRACE).await;
     accepting.join().await;
     assert!(Stream::connect_unix(&path).await.is_err(), "nobody listens");

@@ -186,10 +186,9 @@ impl World {
 
     pub fn with(multi_conn: bool, limits: Limits, change: impl FnOnce(&mut ExportInfo)) -> Self {
         let env = OsRuntime::current();
-        let mut info = MemoryExport::new(NAME, SIZE, multi_conn, pool()).info();
-        info.description = "a test volume".into();
-        change(&mut info);
-        let export = Held::new(MemoryExport::with_info(info, pool()), multi_conn);
+        let export = Held::new(MemoryExport::new(NAME, SIZE, multi_conn, pool()), multi_conn);
+        export.inner.info.lock().description = "a test volume".into();
+        change(&mut export.inner.info.lock());
         Self::serving(env, export, [], limits)
     }
 

@@ -2,7 +2,6 @@ use crate::support::{MODERN, NAME, World, is_closed, refused};
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -74,10 +73,6 @@ async fn start(world: &World, tls: Tls) -> Negotiation<Stream> {
     Negotiation::start(world.dial_tls(tls), MODERN).await.expect("a greeting")
 }
 
-fn only(name: &str) -> TlsMode {
-    TlsMode::Selective(Arc::new(BTreeSet::from([name.to_owned()])))
-}
-
 #[tokio::test]
 async fn forced_tls_answers_nothing_before_it_and_everything_after() {
     let (world, authority) = (World::new(), authority());
@@ -99,7 +94,6 @@ async fn forced_tls_answers_nothing_before_it_and_everything_after() {
     client.write(512, &data, 0).await.expect("written");
     assert!(client.read(512, 3 << 20).await.expect("read") == data);
     client.command(command::FLUSH, 0, 0, 0).await.expect("flushed");
-    assert!(world.server.clients(NAME)[0].encrypted);
     client.disconnect().await.expect("TLS is closed in order");
     let mut negotiation = start(&world, forced).await;
     negotiation.send_option(option::EXPORT_NAME, NAME.as_bytes()).await.expect("sent");
@@ -107,34 +101,17 @@ async fn forced_tls_answers_nothing_before_it_and_everything_after() {
 }
 
 #[tokio::test]
-async fn selective_tls_protects_the_named_exports_only() {
+async fn optional_tls_serves_clear_text_too() {
     let (world, authority) = (World::new(), authority());
-    let mut open = start(&world, tls(&world, &authority, only("other"), false)).await;
+    let mut open = start(&world, tls(&world, &authority, TlsMode::Optional, false)).await;
     assert_eq!(open.list().await.expect("a list").len(), 1);
     assert!(open.go(NAME).await.expect("clear text is fine").read(0, 512).await.is_ok());
-    let selective = tls(&world, &authority, only(NAME), false);
-    let mut negotiation = start(&world, selective.clone()).await;
-    assert_eq!(negotiation.list().await.expect("a list"), [], "left out");
-    for code in [option::INFO, option::GO] {
-        let error = negotiation.info(code, NAME).await.expect_err("TLS only");
-        assert_eq!(refused(&error), Some(rep::ERR_TLS_REQD));
-        let error = negotiation.info(code, &format!("{NAME}#read-only")).await.expect_err("also for reading");
-        assert_eq!(refused(&error), Some(rep::ERR_TLS_REQD));
-    }
-    let error = negotiation.info(option::INFO, "nope").await.expect_err("unknown");
-    assert_eq!(refused(&error), Some(rep::ERR_UNKNOWN));
-    let mut secure = upgrade(negotiation, connector(&authority, false)).await.expect("TLS");
-    assert_eq!(secure.list().await.expect("a list").len(), 1);
-    assert!(secure.go(NAME).await.expect("served").read(0, 512).await.is_ok());
-    let mut negotiation = start(&world, selective).await;
-    negotiation.send_option(option::EXPORT_NAME, NAME.as_bytes()).await.expect("sent");
-    assert!(is_closed(&negotiation.into_inner()).await);
 }
 
 #[tokio::test]
 async fn starttls_forgets_what_was_negotiated_before() {
     let (world, authority) = (World::new(), authority());
-    let mut negotiation = start(&world, tls(&world, &authority, only("other"), false)).await;
+    let mut negotiation = start(&world, tls(&world, &authority, TlsMode::Optional, false)).await;
     negotiation.set_style(Style::Extended).await.expect("extended");
     negotiation.meta(option::SET_META_CONTEXT, NAME, &["base:allocation"]).await.expect("chosen");
     let error = negotiation.must(option::STARTTLS, b"x").await.expect_err("no data");

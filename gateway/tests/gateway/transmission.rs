@@ -494,19 +494,6 @@ async fn a_disconnect_waits_for_what_is_under_way() {
 }
 
 #[tokio::test]
-async fn counters_tell_what_a_client_did() {
-    let world = World::new();
-    let mut client = world.connect(Style::Extended).await;
-    client.write(0, &[1; 8192], 0).await.expect("written");
-    client.read(0, 4096).await.expect("read");
-    client.flush().await.expect("flushed");
-    let clients = world.server.clients(NAME);
-    assert_eq!(clients.len(), 1);
-    let stats = clients[0].stats;
-    assert_eq!((stats.requests, stats.read_bytes, stats.written_bytes), (3, 4096, 8192));
-}
-
-#[tokio::test]
 async fn replies_that_complete_while_the_worker_is_busy_share_a_write() {
     let world = World::new();
     let mut client = world.connect(Style::Simple).await;

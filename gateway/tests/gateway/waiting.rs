@@ -10,8 +10,8 @@ use xsan_env::runtime::BoxFuture;
 use xsan_gateway::client::{Client, Connect};
 use xsan_gateway::memory_export::MemoryExports;
 use xsan_gateway::nbd::proto::Style;
-use xsan_gateway::observer::{Connection, Observer};
-use xsan_gateway::{Export, ExportInfo, Exports, Limits, OpenError, Peer, Server, Tls, Transport};
+use xsan_gateway::observer::{Connection, Observer, Requester};
+use xsan_gateway::{Export, ExportInfo, Exports, Limits, OpenError, Opened, Peer, Server, Tls, Transport};
 
 /// Exports that open only after some attempts.
 struct Late {
@@ -75,12 +75,24 @@ async fn a_client_that_leaves_while_it_waits_frees_its_connection() {
 struct NoQuorum(Env);
 
 impl Observer for NoQuorum {
-    fn refusal(self: Arc<Self>, _: &str, _: &Peer) -> BoxFuture<'static, Option<String>> {
-        Box::pin(std::future::ready(None))
+    fn fence<'a>(&'a self, _: &'a str, _: &'a Requester) -> BoxFuture<'a, Option<Opened>> {
+        Box::pin(async { None })
     }
 
-    fn connect(self: Arc<Self>, _: &str, _: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        Box::pin(async move { self.0.timeout(Duration::from_millis(1), std::future::pending()).await })
+    fn refusal<'a>(&'a self, _: &'a str, _: &'a Peer) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async { None })
+    }
+
+    fn refused<'a>(&'a self, _: &'a str, _: &'a Peer) -> BoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+
+    fn connect(&self, _: &str, _: Requester) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        let pause = self.0.sleep(Duration::from_millis(1));
+        Box::pin(async {
+            pause.await;
+            None
+        })
     }
 }
 

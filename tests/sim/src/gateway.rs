@@ -12,7 +12,7 @@ use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Env};
 use xsan_gateway::{Export, ExportInfo, Exports, Limits, OpenError, Peer, Server, Tls, Transport};
 use xsan_serving::VolumeManager;
-use xsan_serving::export::VolumeExport;
+use xsan_serving::export::{self, VolumeExport};
 use xsan_serving::volumes::Attached;
 use xsan_types::VolumeId;
 
@@ -45,11 +45,11 @@ impl Served {
 
 impl Exports for Served {
     fn list(&self) -> BoxFuture<'static, Vec<(String, String)>> {
-        self.manager.list()
+        Box::pin(std::future::ready(export::list(&self.manager.view())))
     }
 
     fn info(&self, name: &str, transport: Transport) -> BoxFuture<'static, Option<ExportInfo>> {
-        self.manager.info(name, transport)
+        Box::pin(std::future::ready(export::export_info(&self.manager.view(), name, transport)))
     }
 
     fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {

@@ -34,7 +34,7 @@ use xsan_placement::DeviceState;
 use xsan_pool::Helper;
 use xsan_serving::VolumeManager;
 use xsan_serving::pools::Pools;
-use xsan_serving::volumes::{Attached, CacheSizes};
+use xsan_serving::volumes::Attached;
 use xsan_serving::{pools, snapshots};
 use xsan_storage::follow::Follower;
 use xsan_storage::probe::DiskProbe;
@@ -651,19 +651,27 @@ impl World {
     fn make_gateway(&self, owner: Owner, env: Env) -> Arc<Gateway> {
         let buffers = BufPool::new(0, 8 << 20);
         // A block cache hides what devices have lost. It is there where volumes share blocks and go back to old ones.
-        let caches = CacheSizes { page_bytes: 1 << 20, block_bytes: if self.has_snapshots { 512 << 10 } else { 0 } };
+        let block_bytes = if self.has_snapshots { 512 << 10 } else { 0 };
+        let pages = Arc::new(lsm_block::index::PageCache::new(1 << 20));
         let (meta, peers) = self.reach(owner);
-        let manager = VolumeManager::new(env.clone(), buffers.clone(), caches, Arc::clone(&meta), self.shape.tuning);
+        let manager = VolumeManager::with_memory(
+            env.clone(),
+            buffers.clone(),
+            pages,
+            Arc::default(),
+            block_bytes,
+            Arc::clone(&meta),
+            self.shape.tuning,
+        );
         if let Some(keys) = self.keys.clone() {
             manager.set_keys(keys);
         }
-        let of_snapshots = Arc::clone(&meta);
         let served = Arc::new(Pools::new(&env, &Registry::new(), &buffers, &peers, &manager, self.bucket.reach()));
         served.follow(&meta.view()).expect("maps that fit");
-        drop(env.spawn("pools", pools::follow(Arc::clone(&served), meta)));
+        drop(env.spawn("pools", pools::follow(Arc::clone(&served))));
         drop(env.spawn("devices", pools::poll_devices(served)));
         if self.has_snapshots {
-            drop(env.spawn("snapshots", snapshots::follow(env.clone(), manager.clone(), Arc::clone(&of_snapshots))));
+            drop(env.spawn("snapshots", snapshots::follow(manager.clone(), None)));
         }
         Arc::new(Gateway::new(owner, env, buffers, manager))
     }

@@ -4,16 +4,12 @@
 //! The kernel keeps an address only for a short lease, which is renewed at every tick, so a frozen or killed process loses its
 //! addresses automatically. A process that has missed a lease checks the metadata before it configures the address again.
 
-mod handle;
 mod network;
 mod placement;
-
-pub use self::handle::{ServiceAddresses, assign_owners, maintain};
 
 use self::network::{LEASE, Network, is_leased, may_change_addresses, refused};
 use self::placement::{choose_server, leaves_its_server, needs_server};
 use crate::export::{VolumeExport, export_key, volume_info};
-use crate::lock;
 use crate::ownership::{Demand, Ownership, Phase};
 use crate::protocol::{Reply, Serve};
 use crate::volumes::Attached;
@@ -22,8 +18,8 @@ use raft_meta::addresses::CLIENTS_MAX;
 use raft_meta::{AddressCommand, AddressRecord, Command, Consensus, MetaState, NodeState, Served, ServiceAddress};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Mutex as AsyncMutex;
 use xsan_api::NBD_PORT;
@@ -32,9 +28,9 @@ use xsan_cluster::report::AddressReport;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::addresses::{self as kernel, Assigned, Interface};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
-use xsan_env::{Listener, Moment};
+use xsan_env::{Listener, Moment, Mutex};
 use xsan_gateway::tls::Tls;
-use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};
+use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Opened, Transport};
 use xsan_types::{NodeId, VolumeId};
 
 /// How often addresses are renewed.
@@ -77,7 +73,7 @@ pub struct AddressSettings {
 }
 
 /// The addresses that this host holds, and what it needs to keep them.
-struct Leases {
+pub struct ServiceAddresses {
     ownership: Arc<Ownership>,
     settings: AddressSettings,
     /// Locked while an address is added or removed.
@@ -86,8 +82,8 @@ struct Leases {
     closing: AtomicBool,
 }
 
-impl Leases {
-    fn new(ownership: &Arc<Ownership>, settings: AddressSettings) -> Arc<Self> {
+impl ServiceAddresses {
+    pub(crate) fn new(ownership: &Arc<Ownership>, settings: AddressSettings) -> Arc<Self> {
         let (held, reports, closing) = Default::default();
         Arc::new(Self { ownership: Arc::clone(ownership), settings, held, reports, closing })
     }
@@ -96,20 +92,17 @@ impl Leases {
         &self.ownership.member
     }
 
-    fn reconcile_soon(&self) {
-        self.ownership.changed.notify_one();
+    /// The state of each address that this host has, or has tried to configure.
+    pub(crate) fn reports(&self) -> BTreeMap<VolumeId, AddressReport> {
+        self.reports.lock().clone()
     }
 
-    fn reports(&self) -> BTreeMap<VolumeId, AddressReport> {
-        lock(&self.reports).clone()
-    }
-
-    fn report_of(&self, volume: VolumeId) -> Option<AddressReport> {
-        lock(&self.reports).get(&volume).cloned()
+    pub(crate) fn report_of(&self, volume: VolumeId) -> Option<AddressReport> {
+        self.reports.lock().get(&volume).cloned()
     }
 
     fn set_report(&self, volume: VolumeId, report: AddressReport) {
-        let known = lock(&self.reports).insert(volume, report.clone());
+        let known = self.reports.lock().insert(volume, report.clone());
         if let Some(fault) = report.fault.filter(|fault| known.is_none_or(|known| known.fault.as_ref() != Some(fault)))
         {
             tracing::warn!(%volume, fault, "the service address of a volume");
@@ -127,12 +120,13 @@ impl Leases {
     /// Checks that this host could configure the address.
     fn can_hold(&self, place: &ServiceAddress) -> Result<(), String> {
         if !may_change_addresses() {
-            return Err(refused(&std::io::ErrorKind::PermissionDenied.into()));
+            return Err(refused(std::io::ErrorKind::PermissionDenied.into()));
         }
         self.network()?.place(place).map(drop)
     }
 
-    async fn check(&self, name: &str, place: ServiceAddress) -> Result<(), ClusterError> {
+    /// Checks that a volume may have an address, as far as this host can see: it is unused, and can be configured here.
+    pub async fn check(&self, name: &str, place: ServiceAddress) -> Result<(), ClusterError> {
         let view = self.member().newest_view().await?;
         let id = view.volume_named(name).map(|volume| volume.id);
         let is_own = |record: &AddressRecord| record.place.address == place.address;
@@ -143,25 +137,16 @@ impl Leases {
         let probed = self.member().env.blocking(move || {
             let (interface, _) = Network::now(setting.as_deref())?.place(&place)?;
             let IpAddr::V4(address) = place.address else { return Ok(()) };
-            match kernel::who_has(&interface, address, PROBE_FOR) {
-                Ok(Some(who)) => {
-                    let who: Vec<String> = who.iter().map(|byte| format!("{byte:02x}")).collect();
-                    Err(format!(
-                        "{address} is in use on the network of {} by MAC address {}",
-                        interface.name,
-                        who.join(":")
-                    ))
-                }
-                Ok(None) => Ok(()),
-                Err(error) => Err(refused(&error)),
-            }
+            let Some(who) = kernel::who_has(&interface, address, PROBE_FOR).map_err(refused)? else { return Ok(()) };
+            let who = Vec::from_iter(who.iter().map(|byte| format!("{byte:02x}"))).join(":");
+            Err(format!("{address} is in use on the network of {} by MAC address {who}", interface.name))
         });
         probed.await.map_err(ClusterError::Invalid)
     }
 
     /// Whether this host should have the address of a volume now.
     fn should_hold(&self, view: &MetaState, id: VolumeId) -> bool {
-        if self.closing.load(Ordering::Relaxed) || self.ownership.phase(id) == Some(Phase::Releasing) {
+        if self.closing.load(Ordering::Relaxed) || self.ownership.phases.of(id) == Some(Phase::Releasing) {
             return false;
         }
         let Some(attached) = self.ownership.volumes.serving(id) else { return false };
@@ -171,14 +156,13 @@ impl Leases {
         // neither may have been replaced.
         let is_cut_off =
             matches!(status.health, Health::Waiting { .. }) && self.member().group.status().borrow().leader.is_none();
-        is_newest && !attached.has_moved() && !status.health.is_final() && !is_cut_off
+        is_newest && !attached.has_moved.load(Ordering::Relaxed) && !status.health.is_final() && !is_cut_off
     }
 
     async fn add(&self, id: VolumeId, record: &AddressRecord) -> Result<Lease, String> {
         let place = record.place.clone();
         let (interface, is_routed) = self.network()?.place(&place)?;
-        let put = kernel::put(interface.index, place.address, place.prefix, LEASE, is_routed);
-        put.map_err(|error| refused(&error))?;
+        kernel::put(interface.index, place.address, place.prefix, LEASE, is_routed).map_err(refused)?;
         let now = self.member().env.now();
         let listener = self.listen_at(id, place.address).await.map_err(|error| {
             // It expires in any case.
@@ -207,9 +191,7 @@ impl Leases {
     }
 
     fn remove(&self, id: VolumeId, lease: &Lease) {
-        if let Some(listener) = &lease.listener {
-            listener.abort();
-        }
+        lease.listener.iter().for_each(TaskHandle::abort);
         let Lease { place, interface, .. } = lease;
         match kernel::remove(interface.index, place.address, place.prefix) {
             Ok(()) => tracing::info!(volume = %id, address = %place, "service address released"),
@@ -217,12 +199,12 @@ impl Leases {
                 tracing::warn!(volume = %id, address = %place, %error, "cannot remove the service address; it will expire")
             }
         }
-        lock(&self.reports).remove(&id);
+        self.reports.lock().remove(&id);
     }
 
     /// Disconnects the clients of a volume and then removes its address. In this order, the clients notice.
     /// Without an address, read-only clients stay and follow the volume.
-    async fn drain(&self, id: VolumeId) {
+    pub(crate) async fn drain(&self, id: VolumeId) {
         if !self.held.lock().await.contains_key(&id) {
             return self.ownership.disconnect_writers(id, ANSWERED_WITHIN).await;
         }
@@ -232,8 +214,8 @@ impl Leases {
             listener.abort();
             listener.join().await;
         }
-        if let Some(gateway) = self.ownership.gateway.get() {
-            gateway.reconnect(&export_key(id), ANSWERED_WITHIN).await;
+        if let Some(sessions) = self.ownership.sessions() {
+            sessions.reconnect(&export_key(id), ANSWERED_WITHIN).await;
         }
         self.ownership.disconnect(id).await;
         if let Some(lease) = self.held.lock().await.remove(&id) {
@@ -241,7 +223,8 @@ impl Leases {
         }
     }
 
-    async fn release_all(&self) {
+    /// Releases all addresses and their volumes before the gateway stops, so that clients find them on another host.
+    pub async fn release_all(&self) {
         let held: Vec<VolumeId> = {
             let held = self.held.lock().await;
             self.closing.store(true, Ordering::Relaxed);
@@ -257,10 +240,8 @@ impl Leases {
     /// Adds, renews and removes addresses according to the served volumes. `tried` has the recent failures.
     /// `is_in_doubt` is set from a missed lease until the newest metadata has been read.
     async fn reconcile(&self, tried: &mut BTreeMap<VolumeId, Moment>, is_in_doubt: &mut bool) {
-        if self.ownership.gateway.get().is_none() {
-            // The gateway is set shortly after the start.
-            return;
-        }
+        // The gateway is set shortly after the start.
+        let Some(sessions) = self.ownership.sessions() else { return };
         let mut view = self.member().view();
         let mut held = self.held.lock().await;
         let is_late = |lease: &Lease| self.member().env.now().since(lease.renewed) >= LEASE;
@@ -282,24 +263,13 @@ impl Leases {
                 !is_lost
             });
         }
-        let ids: Vec<VolumeId> = held.keys().copied().collect();
-        for id in ids {
-            let is_wanted = |lease: &Lease| {
-                view.addresses.get(&id).is_some_and(|record| record.place == lease.place) && self.should_hold(&view, id)
-            };
-            if held.get(&id).is_some_and(is_wanted) {
-                continue;
-            }
-            let Some(lease) = held.remove(&id) else { continue };
-            if let Some(listener) = &lease.listener {
-                listener.abort();
-            }
-            if let Some(gateway) = self.ownership.gateway.get() {
-                // The clients notice only while the address exists.
-                let key = export_key(id);
-                let cut = gateway.disconnect_remote(&key);
-                let _ = self.member().env.timeout(Duration::from_millis(200), cut).await;
-            }
+        let is_wanted = |id: VolumeId, lease: &Lease| {
+            view.addresses.get(&id).is_some_and(|record| record.place == lease.place) && self.should_hold(&view, id)
+        };
+        for (id, lease) in Vec::from_iter(held.extract_if(.., |id, lease| !is_wanted(*id, lease))) {
+            lease.listener.iter().for_each(TaskHandle::abort);
+            // The clients notice only while the address exists.
+            self.member().env.timeout(Duration::from_millis(200), sessions.disconnect_remote(&export_key(id))).await;
             self.remove(id, &lease);
         }
         tried.retain(|id, at| view.addresses.contains_key(id) && self.member().env.now().since(*at) < RETRY_AFTER);
@@ -321,7 +291,7 @@ impl Leases {
                 self.renew(id, lease, &network);
             }
         }
-        lock(&self.reports).retain(|id, _| view.addresses.contains_key(id));
+        self.reports.lock().retain(|id, _| view.addresses.contains_key(id));
     }
 
     fn renew(&self, id: VolumeId, lease: &mut Lease, network: &Result<Network, String>) {
@@ -329,8 +299,7 @@ impl Leases {
         let now = self.member().env.now();
         let found = network.as_ref().map_err(Clone::clone).and_then(|network| network.place(place));
         let renewed = found.and_then(|(_, is_routed)| {
-            let put = kernel::put(interface.index, place.address, place.prefix, LEASE, is_routed);
-            put.map_err(|error| refused(&error))
+            kernel::put(interface.index, place.address, place.prefix, LEASE, is_routed).map_err(refused)
         });
         let is_new = now.since(lease.since) < ANNOUNCED_FOR;
         let announced = if is_new { kernel::announce(interface, place.address) } else { Ok(()) };
@@ -359,10 +328,8 @@ impl Leases {
 
     /// Records the connected clients in the metadata, so that the next owner can reset their connections.
     fn record_clients(&self, id: VolumeId, lease: &mut Lease) {
-        let (Some(gateway), Some(attached)) = (self.ownership.gateway.get(), self.ownership.volumes.serving(id)) else {
-            return;
-        };
-        let connected = gateway.clients(&export_key(id));
+        let Some(attached) = self.ownership.volumes.serving(id) else { return };
+        let connected = self.ownership.clients(id);
         let remote = connected.iter().filter_map(|client| client.peer.address.strip_prefix("tcp:")?.parse().ok());
         let mut clients: Vec<SocketAddr> = remote.take(CLIENTS_MAX).collect();
         if self.member().env.now().since(lease.since) < ANNOUNCED_FOR {
@@ -386,7 +353,9 @@ impl Leases {
         }));
     }
 
-    async fn serve(self: &Arc<Self>, id: VolumeId) -> Reply {
+    /// Handles [`Serve`]: takes over a volume with an address whose owner is missing or draining. Responds as soon as it is clear
+    /// that this node will try.
+    pub(crate) async fn serve(self: &Arc<Self>, id: VolumeId) -> Reply {
         let failed = |message: String| Reply::Failed { message, kind: None };
         if self.closing.load(Ordering::Relaxed) {
             return failed("this node is shutting down".into());
@@ -398,7 +367,7 @@ impl Leases {
         let is_up = own.and_then(|own| view.node(own)).is_some_and(|node| node.state == NodeState::Up);
         let leaves = is_up && leaves_its_server(&view, id);
         let is_needed = leaves || needs_server(&view, id, own);
-        if self.ownership.served(id).is_some() || self.ownership.phase(id).is_some() || !is_needed {
+        if self.ownership.served(id).is_some() || self.ownership.phases.of(id).is_some() || !is_needed {
             return Reply::Done;
         }
         if let Err(fault) = self.can_hold(&record.place) {
@@ -456,7 +425,8 @@ impl<'a> AddressChanges<'a> {
     }
 }
 
-async fn maintain_leases(this: Arc<Leases>) {
+/// Keeps the addresses of this host up to date, until it is aborted.
+pub(crate) async fn maintain(this: Arc<ServiceAddresses>) {
     let mut changes = AddressChanges::new(this.member());
     let mut tried = BTreeMap::new();
     let mut served_at = BTreeMap::new();
@@ -486,12 +456,12 @@ async fn maintain_leases(this: Arc<Leases>) {
 }
 
 /// Takes over the volumes with an address that this node owned before its restart.
-async fn serve_own(this: &Arc<Leases>, served_at: &mut BTreeMap<VolumeId, Moment>) {
+async fn serve_own(this: &Arc<ServiceAddresses>, served_at: &mut BTreeMap<VolumeId, Moment>) {
     let (view, now) = (this.member().view(), this.member().env.now());
     served_at.retain(|_, at| now.since(*at) < RETRY_AFTER);
     for &id in view.addresses.keys() {
         let is_own = this.ownership.is_recorded(&view, id);
-        let is_idle = || this.ownership.volumes.serving(id).is_none() && this.ownership.phase(id).is_none();
+        let is_idle = || this.ownership.volumes.serving(id).is_none() && this.ownership.phases.of(id).is_none();
         if is_own && is_idle() && !served_at.contains_key(&id) {
             served_at.insert(id, now);
             this.serve(id).await;
@@ -500,7 +470,7 @@ async fn serve_own(this: &Arc<Leases>, served_at: &mut BTreeMap<VolumeId, Moment
 }
 
 /// Removes the addresses that a killed process has left, before their leases expire.
-fn remove_leftovers(this: &Leases) {
+fn remove_leftovers(this: &ServiceAddresses) {
     let (view, Ok(assigned)) = (this.member().view(), kernel::assigned()) else { return };
     let own = this.member().own().and_then(|own| view.node(own)).map(|node| node.host.clone());
     for (id, record) in &view.addresses {
@@ -518,7 +488,9 @@ fn remove_leftovers(this: &Leases) {
     }
 }
 
-async fn choose_owners(this: Arc<Leases>) {
+/// While this node leads, chooses owners for the volumes with an address whose owner is missing or draining. Only the leader
+/// decides, so that two nodes never compete.
+pub(crate) async fn assign_owners(this: Arc<ServiceAddresses>) {
     let (mut changes, mut status) = (AddressChanges::new(this.member()), this.member().group.status());
     let mut since: BTreeMap<VolumeId, Moment> = BTreeMap::new();
     let mut asked: BTreeMap<(VolumeId, NodeId), Moment> = BTreeMap::new();
@@ -538,13 +510,7 @@ async fn choose_owners(this: Arc<Leases>) {
             }
             if let Some(node) = choose_server(&view, id, |node| asked.contains_key(&(id, node))) {
                 asked.insert((id, node), now);
-                let this = Arc::clone(&this);
-                drop(
-                    this.clone()
-                        .member()
-                        .env
-                        .spawn("ask to serve", async move { request_serve(&this, id, node).await }),
-                );
+                this.member().env.spawn("ask to serve", request_serve(Arc::clone(&this), id, node));
             }
         }
         let changed = async {
@@ -562,7 +528,7 @@ async fn choose_owners(this: Arc<Leases>) {
     }
 }
 
-async fn request_serve(this: &Arc<Leases>, id: VolumeId, node: NodeId) {
+async fn request_serve(this: Arc<ServiceAddresses>, id: VolumeId, node: NodeId) {
     tracing::info!(volume = %id, %node, "a volume with a service address has no owner; asking a node to serve it");
     let answer = if this.member().is(node) {
         Some(this.serve(id).await)
@@ -592,7 +558,7 @@ impl OneVolume {
             return Err(OpenError::NotFound);
         }
         crate::incomplete::check(&self.ownership.member.view(), name)?;
-        let is_staying = self.ownership.phase(self.id) != Some(Phase::Releasing);
+        let is_staying = self.ownership.phases.of(self.id) != Some(Phase::Releasing);
         let attached = self.ownership.volumes.serving(self.id).filter(|it| is_staying && !it.is_for_repair());
         attached.filter(|_| !self.ownership.member.view().is_trashed(self.id)).ok_or_else(|| {
             OpenError::Unavailable("the volume and its service address have moved to another host; reconnect".into())
@@ -612,17 +578,13 @@ impl Exports for OneVolume {
         Box::pin(std::future::ready(info))
     }
 
-    fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+    fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Opened> {
         let opened =
             self.claim(name).map(|attached| Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>);
         Box::pin(std::future::ready(opened))
     }
 
-    fn open_read_only(
-        &self,
-        name: &str,
-        transport: Transport,
-    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+    fn open_read_only(&self, name: &str, transport: Transport) -> BoxFuture<'static, Opened> {
         let opened =
             self.claim(name).map(|attached| Arc::new(VolumeExport::for_reader(attached, transport)) as Arc<dyn Export>);
         Box::pin(std::future::ready(opened))

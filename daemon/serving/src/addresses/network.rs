@@ -63,7 +63,7 @@ fn choose_interface(
     Ok((interface.clone(), is_routed))
 }
 
-pub(super) fn refused(error: &std::io::Error) -> String {
+pub(super) fn refused(error: std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::PermissionDenied => {
             "the daemon is not permitted to change addresses; it needs CAP_NET_ADMIN and CAP_NET_RAW".to_owned()

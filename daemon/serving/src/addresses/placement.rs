@@ -45,20 +45,10 @@ mod tests {
 
     #[test]
     fn a_node_without_the_key_is_not_chosen_for_an_encrypted_volume() {
-        let mut view = MetaState::new(xsan_types::ClusterId(1), true);
-        let (name, node): (raft_meta::Name, _) = ("n".parse().expect("a name"), NodeId(1));
-        let (scheme, ack) = (xsan_types::Scheme::replica(1).expect("a scheme"), raft_meta::AckPolicy::Replicated);
+        let (mut view, node) = (crate::testing::cluster(1, "replica(1)"), NodeId(1));
         let mut missing = raft_meta::Transaction::default();
         missing.put(&view, None, &raft_meta::MissingKey::name(Some(node)), &raft_meta::MissingKey(String::new()));
-        let commands = [
-            Command::AddNode { name: name.clone(), host: name.clone(), rack: None, zone: None },
-            Command::AddDevice { device: xsan_types::DeviceId(1), node, capacity: 1 << 30 },
-            Command::SetNodeState { node, state: NodeState::Up },
-            Command::CreatePool { name: name.clone(), scheme, failure_domain: None, pg_count: Some(1), ack },
-            Command::CreateVolume { name, pool: xsan_types::PoolId(1), size: 4096, ack: None },
-            missing.into(),
-        ];
-        commands.iter().for_each(|command| drop(view.apply(command).expect("applied")));
+        view.apply(&missing.into()).expect("applied");
         assert_eq!(choose_server(&view, |_| false), Some(node));
         let target = raft_meta::options::Target::Volume(VolumeId(1));
         let changes = [(raft_meta::options::ENCRYPT, Some(1))].into();

@@ -2,7 +2,6 @@
 
 use super::table::Key;
 use super::{Attachments, RECORD_FOR, RETRY_AFTER};
-use crate::lock;
 use raft_meta::fences::is_lasting;
 use raft_meta::ownership::OwnershipCommand;
 use raft_meta::{Batch, ClientId, Command, Consensus, MetaError, MetaState, Transaction};
@@ -16,12 +15,12 @@ impl Attachments {
     /// Takes one step, and returns whether the client may write now.
     pub(super) async fn prepare_write(&self, key: &Key, is_migrating: bool) -> Result<bool, ExportError> {
         // A client that has just left could otherwise return under its old record, as if it had come before this writer.
-        if lock(&self.state).table.has_departed_rival(key) {
+        if self.state.lock().table.has_departed_rival(key) {
             self.member.env.timeout(RECORD_FOR, self.record(true)).await;
         }
         let (view, (volume, writer)) = (self.member.view(), (key.0, &key.1));
         let former = {
-            let table = &mut lock(&self.state).table;
+            let table = &mut self.state.lock().table;
             // It gets its final answer when it reconnects.
             if view.is_fenced(volume, writer) || table.is_overtaken(key) {
                 return Err(ExportError::Moved);
@@ -59,7 +58,7 @@ impl Attachments {
     pub async fn lift_needless(&self) {
         let _turn = self.lifting.lock().await;
         loop {
-            let Some(((volume, fence), owner)) = lock(&self.state).table.needless.pop_first() else { return };
+            let Some(((volume, fence), owner)) = self.state.lock().table.needless.pop_first() else { return };
             let mut records = Transaction::default();
             records.unfence(&self.member.view(), volume, |known| known == fence);
             let claim =
@@ -83,7 +82,7 @@ impl Attachments {
         let has_lost =
             |key: &String| former.contains(key) || view.is_fenced(volume, &ClientId { node: None, key: key.clone() });
         let is_owned = |other: &VolumeId| view.hosts.served.get(other).is_some_and(|it| self.member.is(it.node));
-        let table = &lock(&self.state).table;
+        let table = &self.state.lock().table;
         // An address or a certificate may stand for several guests.
         let others =
             table.volumes_of(writer).into_iter().filter(|other| *other != volume && !is_lasting(writer.identity()));

@@ -16,14 +16,13 @@ use self::identity::{Identity, describe};
 use self::refusals::Refusals;
 use self::returns::Returns;
 use self::table::{Key, Table};
-use crate::export::snapshot::parts_of;
+use crate::export::snapshot::{parts_of, pin_of};
 use crate::guard::Confirmations;
-use crate::lock;
 use raft_meta::ownership::OwnershipCommand;
-use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState};
+use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState, PinId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use xsan_api::{ClientState, DisconnectedClient};
@@ -31,11 +30,11 @@ use xsan_cluster::changes::Cursor;
 use xsan_cluster::mapped::{self, READER_PREFIX};
 use xsan_cluster::report::{LockedOut, WriteConflict, disconnected_client};
 use xsan_cluster::{ClusterError, Member};
-use xsan_env::Moment;
 use xsan_env::process::Process;
 use xsan_env::runtime::BoxFuture;
-use xsan_gateway::ExportError;
-use xsan_gateway::observer::{Connection, Departure};
+use xsan_env::{Moment, Mutex};
+use xsan_gateway::Outcome;
+use xsan_gateway::observer::{Connection, Departure, Requester};
 use xsan_types::VolumeId;
 
 /// How long one attempt to admit a client, or a shutdown, waits for the metadata.
@@ -47,14 +46,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long the source of a live migration may run after the destination's first write, before that is reported as a conflict.
 const SOURCE_EXITS_WITHIN: Duration = Duration::from_secs(60);
 
-/// What a client opens, and how.
-#[derive(Clone, Copy)]
-pub(crate) enum Usage {
-    Volume { may_write: bool },
-    MappedVolume { may_write: bool },
-    MappedSnapshot { root: u64 },
-}
-
+#[derive(Default)]
 struct State {
     table: Table,
     /// The processes that were disconnected when a client of this node wrote, and from when that is reported.
@@ -104,39 +96,31 @@ pub(crate) struct Attachments {
 
 impl Attachments {
     pub fn new(member: &Member) -> Arc<Self> {
-        let (conflicts, refusals, returns, confirmations, snapshot_readers, proposing, lifting, changed) =
-            Default::default();
-        let state = Mutex::new(State {
-            table: Table::new(member.own()),
-            conflicts,
-            refusals,
-            returns,
-            confirmations,
-            snapshot_readers,
-        });
+        let (proposing, lifting, changed) = Default::default();
+        let state = Mutex::new(State { table: Table::new(member.own()), ..State::default() });
         Arc::new(Self { member: member.clone(), state, proposing, lifting, changed })
     }
 
     /// The number of connections to a volume, including those that are about to be served.
     pub fn connections(&self, volume: VolumeId) -> usize {
-        lock(&self.state).table.connections(volume)
+        self.state.lock().table.connections(volume)
     }
 
     /// Whether a client that may write is attached to a volume here, with or without a connection.
     pub fn has_writer(&self, volume: VolumeId) -> bool {
-        let (view, table) = (self.member.view(), &lock(&self.state).table);
+        let (view, table) = (self.member.view(), &self.state.lock().table);
         let mut writers = view.clients_of(volume).filter(|it| it.node == self.member.own() && !it.is_reader());
         writers.any(|client| table.is_attached(&view, &(volume, client.clone())))
     }
 
     /// The number of read-only connections to each volume that has some.
     pub fn readers(&self) -> BTreeMap<VolumeId, usize> {
-        lock(&self.state).table.readers()
+        self.state.lock().table.readers()
     }
 
     /// This process's disconnected clients of a volume. Those whose process has exited are released, unless its device remains.
     pub fn disconnected(&self, volume: VolumeId) -> Vec<(ClientId, DisconnectedClient)> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (view, mut found) = (self.member.view(), Vec::new());
         for (client, attachment) in state.table.disconnected(&view, volume) {
             let known = match is_running(&client.key) {
@@ -157,7 +141,7 @@ impl Attachments {
 
     /// The same of all volumes, for the report.
     pub fn all_disconnected(&self) -> BTreeMap<VolumeId, Vec<DisconnectedClient>> {
-        let volumes: BTreeSet<VolumeId> = lock(&self.state).table.volumes(&self.member.view()).collect();
+        let volumes: BTreeSet<VolumeId> = self.state.lock().table.volumes(&self.member.view()).collect();
         let of = |volume| (volume, self.disconnected(volume).into_iter().map(|(_, shown)| shown).collect::<Vec<_>>());
         volumes.into_iter().map(of).filter(|(_, clients)| !clients.is_empty()).collect()
     }
@@ -171,63 +155,59 @@ impl Attachments {
 
     /// As [`Table::is_provisional`], unless an earlier client has written since the guest was disconnected.
     pub fn is_provisional(&self, volume: VolumeId) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.table.is_provisional(volume) && state.conflicts.keys().all(|(changed, _)| *changed != volume)
     }
 
     /// Whether the report has write conflicts or refused clients, or will have soon.
     pub fn has_problems(&self) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         !state.conflicts.is_empty() || !state.refusals.is_empty() || !state.returns.is_empty()
     }
 
     /// Remembers a client that was refused because the volume with this name is in use on another node.
     pub async fn refuse(&self, name: &str, peer: &str) {
         let Some(volume) = self.member.view().volume_named(name).map(|volume| volume.id) else { return };
-        if let Some(identity) = self.identify(volume, peer, false) {
+        if let Some(identity) = Identity::of(&self.member.view(), self.member.own(), volume, peer, false) {
             let description = describe(&self.member.env, peer, None).await;
-            lock(&self.state).refusals.refuse(volume, identity.peer(), description, self.member.env.now());
+            self.state.lock().refusals.refuse(volume, identity.peer(), description, self.member.env.now());
         }
     }
 
     /// See [`Refusals::hold`].
     pub fn hold_refusal(&self, name: &str) -> Option<Arc<()>> {
         let volume = self.member.view().volume_named(name)?.id;
-        lock(&self.state).refusals.hold(volume)
+        self.state.lock().refusals.hold(volume)
     }
 
-    /// The volume of an export and the client behind a peer, with its fence from the export, if it has one.
-    pub fn fenced(&self, export: &str, peer: &str, may_write: bool, is_device: bool) -> Option<(Key, String)> {
-        let (view, parts) = (self.member.view(), parts_of(export));
-        let volume = view.volume_named(parts.map_or(export, |(volume, _)| volume))?.id;
-        let identity = self.identify(volume, peer, is_device)?;
-        let identity = match parts {
+    /// The volume of an export and a client of it, with its fence from the export, if it has one.
+    pub fn fenced(&self, export: &str, requester: &Requester) -> Option<(Key, String)> {
+        let view = self.member.view();
+        let (volume, root) = match parts_of(export) {
             // A mapper compares the ID of its snapshot.
-            Some(_) if is_device => return None,
-            Some((_, snapshot)) => identity.of_snapshot(view.snapshot_named(volume, snapshot)?.0.segment.number),
-            None if may_write => identity,
-            None => identity.read_only(),
+            Some(_) if requester.is_device => return None,
+            Some(_) => pin_of(&view, export).map(|pin| (pin.volume, Some(pin.root)))?,
+            None => (view.volume_named(export)?.id, None),
         };
-        let client = identity.client(self.member.own());
-        let key = (volume, client);
+        let key = (volume, self.identify(volume, root, requester)?.client(self.member.own()));
         fence_of(&view, &key).map(|fence| (key, fence))
     }
 
     /// Lets no overtaken client of a volume keep its connection.
     pub fn condemn_overtaken(&self, volume: VolumeId) {
-        lock(&self.state).table.condemn(volume, |_| true);
+        self.state.lock().table.condemn(volume, |_| true);
     }
 
     /// Reports a fenced client in health, at least for as long as the result is kept.
-    pub async fn note_return(&self, key: Key, peer: &str, is_device: bool) -> Arc<()> {
-        let device = is_device.then(|| mapped::description(&self.member.view(), key.0, None));
-        let description = describe(&self.member.env, peer, device.as_deref()).await;
-        lock(&self.state).returns.note(key, description, self.member.env.now())
+    pub async fn note_return(&self, key: Key, requester: &Requester) -> Arc<()> {
+        let device = requester.is_device.then(|| mapped::description(&self.member.view(), key.0, None));
+        let description = describe(&self.member.env, &requester.peer.address, device.as_deref()).await;
+        self.state.lock().returns.note(key, description, self.member.env.now())
     }
 
     /// The refused and the fenced clients that still ask for their volume, for the report.
     pub fn locked_out(&self) -> Vec<LockedOut> {
-        let (State { table, refusals, returns, .. }, member) = (&mut *lock(&self.state), &self.member);
+        let (State { table, refusals, returns, .. }, member) = (&mut *self.state.lock(), &self.member);
         let (view, now, has_exited) = (member.view(), member.env.now(), |key: &str| is_running(key) == Some(false));
         let exists = |volume| view.volume(volume).is_some() && !view.is_trashed(volume);
         let fenced =
@@ -237,7 +217,7 @@ impl Attachments {
 
     /// The conflicts whose client is still attached, for the report.
     pub fn write_conflicts(&self) -> Vec<WriteConflict> {
-        let (mut state, now) = (lock(&self.state), self.member.env.now());
+        let (mut state, now) = (self.state.lock(), self.member.env.now());
         let (State { table, conflicts, .. }, view) = (&mut *state, self.member.view());
         conflicts.retain(|key, _| table.is_attached(&view, key));
         conflicts.values().filter(|(_, from)| *from <= now).map(|(conflict, _)| conflict.clone()).collect()
@@ -245,7 +225,7 @@ impl Attachments {
 
     /// Notes the disconnected processes that the first write of a connection concerns.
     fn note_conflicts(&self, key: &Key, is_migrating: bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (view, volume) = (self.member.view(), key.0);
         let from = self.member.env.now().after(if is_migrating { SOURCE_EXITS_WITHIN } else { Duration::ZERO });
         let writer = state.table.attachment(key).map(|it| it.description.clone()).unwrap_or_default();
@@ -260,7 +240,7 @@ impl Attachments {
 
     /// A connection has fenced the clients that it displaces, and writes now. Only then may their records be removed.
     fn replace_clients(self: &Arc<Self>, key: &Key) {
-        if lock(&self.state).table.writes(&self.member.view(), key) {
+        if self.state.lock().table.writes(&self.member.view(), key) {
             // The node that a replaced client was connected to reports it until the metadata changes.
             self.changed.notify_one();
             let this = Arc::clone(self);
@@ -273,13 +253,13 @@ impl Attachments {
     /// Ends an attachment, unless its client is connected here.
     pub fn release(&self, volume: VolumeId, client: ClientId) {
         tracing::info!(%volume, client = client.key, "released a disconnected client");
-        lock(&self.state).table.release((volume, client));
+        self.state.lock().table.release((volume, client));
         self.changed.notify_one();
     }
 
     /// See [`Confirmations::confirm`]. A request that names no number needs none.
     pub fn confirm(&self, volume: VolumeId, named: Option<u64>) -> Result<(), u64> {
-        named.map_or(Ok(()), |named| lock(&self.state).confirmations.confirm(volume, named, self.member.env.random()))
+        named.map_or(Ok(()), |named| self.state.lock().confirmations.confirm(volume, named, self.member.env.random()))
     }
 
     /// Brings the metadata up to date. This node's removals can be left for later, because its reports override its records.
@@ -293,13 +273,13 @@ impl Attachments {
                 return Err(MetaError::NoAnswer.into());
             }
             let (view, mut batch) = (self.member.view(), Batch::default());
-            let changes = lock(&self.state).table.changes(&view, with_own_removals);
+            let changes = self.state.lock().table.changes(&view, with_own_removals);
             if changes.is_empty() {
                 return Ok(());
             }
             batch.push(Command::Attachments(changes.clone()));
             for AttachmentChange { volume, client, .. } in changes.iter().cloned() {
-                if lock(&self.state).table.is_standby(&(volume, client.clone())) {
+                if self.state.lock().table.is_standby(&(volume, client.clone())) {
                     batch.push(OwnershipCommand::Standby { volume, client });
                 }
             }
@@ -311,7 +291,7 @@ impl Attachments {
 
     /// As [`Attachments::record`], if a record of this volume may be out of date.
     pub async fn record_volume(&self, volume: VolumeId) -> Result<(), ClusterError> {
-        let has_entries = lock(&self.state).table.has_any(&BTreeSet::from([volume]));
+        let has_entries = self.state.lock().table.has_any(&BTreeSet::from([volume]));
         if has_entries { self.record(true).await } else { Ok(()) }
     }
 
@@ -319,7 +299,7 @@ impl Attachments {
         let Some(proposal) = pending else { return Ok(()) };
         let outcome = proposal.await;
         *pending = None;
-        outcome.map(|changes| lock(&self.state).table.applied(changes))
+        outcome.map(|changes| self.state.lock().table.applied(changes))
     }
 
     /// Records changes and forgets needless fences in the background, until it is aborted.
@@ -332,13 +312,13 @@ impl Attachments {
         let mut cursor = Cursor::default();
         loop {
             // A higher feature version or a deleted volume can affect the entries.
-            let has_entries = !lock(&self.state).table.is_empty();
+            let has_entries = !self.state.lock().table.is_empty();
             tokio::select! {
                 biased;
                 () = self.changed.notified() => {}
                 Ok(()) = applied.changed(), if has_entries => {
                     let changed = cursor.advance(&self.member.view());
-                    if changed.is_some_and(|volumes| !lock(&self.state).table.has_any(&volumes)) {
+                    if changed.is_some_and(|volumes| !self.state.lock().table.has_any(&volumes)) {
                         continue;
                     }
                 }
@@ -352,31 +332,42 @@ impl Attachments {
         }
     }
 
-    fn identify(&self, volume: VolumeId, peer: &str, is_device: bool) -> Option<Identity> {
-        Identity::of(&self.member.view(), self.member.own(), volume, peer, is_device)
+    /// The identity of a client of a volume, or of its snapshot with this root; `None` for a client in this process.
+    fn identify(&self, volume: VolumeId, root: Option<u64>, requester: &Requester) -> Option<Identity> {
+        let Requester { peer, may_write, is_device } = requester;
+        let identity = Identity::of(&self.member.view(), self.member.own(), volume, &peer.address, *is_device)?;
+        Some(match root {
+            Some(root) => identity.of_snapshot(root),
+            None if *may_write => identity,
+            None => identity.read_only(),
+        })
     }
 
-    /// Returns `None` if the client must open the volume again: it has no record yet, or a command may have changed the volume.
+    /// Admits a client to a volume, or to its snapshot with this root. Returns `None` if the client must open it again: it has no
+    /// record yet, or a command may have changed the volume.
     pub async fn admit(
         self: Arc<Self>,
-        volume: Option<VolumeId>,
-        peer: String,
+        export: Option<(VolumeId, Option<u64>)>,
+        mut requester: Requester,
         is_migrating: bool,
-        usage: Usage,
     ) -> Option<Arc<dyn Connection>> {
         // A fenced client has opened a substitute.
-        let Some(volume) = volume else { return Some(Arc::new(Untracked)) };
-        let may_write = matches!(usage, Usage::Volume { may_write: true } | Usage::MappedVolume { may_write: true });
+        let Some((volume, root)) = export else { return Some(Arc::new(Untracked)) };
+        if let Some(root) = root.filter(|_| !requester.is_device) {
+            return self.admit_to_snapshot(PinId { volume, root }, &requester).await;
+        }
+        requester.may_write &= root.is_none();
+        let may_write = requester.may_write;
         // What a command may have changed before the record. Readers follow a new owner.
         let state_in = |view: &MetaState| {
             let record = view.volume(volume).filter(|_| !view.is_trashed(volume))?;
             Some((record.name.clone(), may_write.then(|| record.register().generation)))
         };
         if may_write {
-            lock(&self.state).confirmations.revoke(volume);
+            self.state.lock().confirmations.revoke(volume);
         }
         let opened = state_in(&self.member.view());
-        let connection = self.track(volume, peer, is_migrating, usage).await?;
+        let connection = self.track(volume, root, &requester, is_migrating).await?;
         // Recording the client has brought the view up to date.
         let view = self.member.view();
         (state_in(&view) == opened && !(may_write && view.is_replica(volume))).then_some(connection)
@@ -387,23 +378,13 @@ impl Attachments {
     async fn track(
         self: &Arc<Self>,
         volume: VolumeId,
-        peer: String,
+        root: Option<u64>,
+        requester: &Requester,
         is_migrating: bool,
-        usage: Usage,
     ) -> Option<Arc<dyn Connection>> {
-        let device_of = |root| Some(mapped::description(&self.member.view(), volume, root));
-        let (may_write, device) = match usage {
-            Usage::Volume { may_write } => (may_write, None),
-            Usage::MappedVolume { may_write } => (may_write, device_of(None)),
-            Usage::MappedSnapshot { root } => (false, device_of(Some(root))),
-        };
-        let Some(identity) = self.identify(volume, &peer, device.is_some()) else { return Some(Arc::new(Untracked)) };
-        let description = describe(&self.member.env, &peer, device.as_deref()).await;
-        let identity = match usage {
-            Usage::MappedSnapshot { root } => identity.of_snapshot(root),
-            _ if may_write => identity,
-            _ => identity.read_only(),
-        };
+        let Some(identity) = self.identify(volume, root, requester) else { return Some(Arc::new(Untracked)) };
+        let device = requester.is_device.then(|| mapped::description(&self.member.view(), volume, root));
+        let description = describe(&self.member.env, &requester.peer.address, device.as_deref()).await;
         // A claim has just fetched the newest metadata, which the check before it may have lacked.
         let client = identity.client(self.member.own());
         if client.snapshot().is_none() && self.member.view().is_fenced(volume, &client) {
@@ -411,7 +392,7 @@ impl Attachments {
         }
         let env = &self.member.env;
         let (key, is_recorded) = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.refusals.admit(volume, identity.peer());
             let attachment = Attachment { description, since_millis: env.wall_millis() };
             let connected = state.table.connect(&self.member.view(), volume, identity, attachment);
@@ -430,19 +411,18 @@ impl Attachments {
             }
         };
         if !is_recorded && env.timeout(RECORD_FOR, recorded).await.is_none() {
-            tracing::debug!(%volume, peer, "a client is waiting for its record");
+            tracing::debug!(%volume, peer = requester.peer.address, "a client is waiting for its record");
             return None;
         }
-        if matches!(usage, Usage::MappedVolume { may_write: true }) {
+        if requester.is_device && requester.may_write {
             // It takes the place of its predecessors, and checks their fences next.
-            let table = &mut lock(&self.state).table;
+            let table = &mut self.state.lock().table;
             let mut earlier = table.disconnected(&self.member.view(), volume);
             earlier.retain(|(client, it)| mapped::is_device(it) && is_running(&client.key) == Some(false));
             earlier.into_iter().for_each(|(client, _)| table.release((volume, client)));
         }
         // A deletion that follows the record is refused, and one that precedes it is visible now.
-        if matches!(usage, Usage::MappedSnapshot { root } if !self.member.view().snapshots_of(volume).any(|it| it.0 == root))
-        {
+        if root.is_some_and(|root| !self.member.view().snapshots_of(volume).any(|it| it.0 == root)) {
             connection.ended(Departure::Left);
             return None;
         }
@@ -453,7 +433,6 @@ impl Attachments {
 struct Untracked;
 
 impl Connection for Untracked {
-    fn writes(&self) {}
     fn ended(&self, _: Departure) {}
 }
 
@@ -471,7 +450,7 @@ impl Connection for Tracked {
         }
     }
 
-    fn prepare_write(self: Arc<Self>) -> BoxFuture<'static, Result<bool, ExportError>> {
+    fn prepare_write(self: Arc<Self>) -> Outcome<bool> {
         Box::pin(async move {
             let is_prepared = self.attachments.prepare_write(&self.key, self.is_migrating).await?;
             if is_prepared {
@@ -484,21 +463,21 @@ impl Connection for Tracked {
     fn is_fenced(&self) -> bool {
         self.key.1.snapshot().is_none()
             && self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
-            && !lock(&self.attachments.state).table.is_overtaken(&self.key)
+            && !self.attachments.state.lock().table.is_overtaken(&self.key)
     }
 
     fn ended(&self, departure: Departure) {
         let (view, (volume, client)) = (self.attachments.member.view(), &self.key);
-        let attachment = lock(&self.attachments.state).table.attachment(&self.key).cloned();
+        let attachment = self.attachments.state.lock().table.attachment(&self.key).cloned();
         let remains = attachment.is_some_and(|attachment| awaits_mapper(&view, *volume, client, &attachment));
         let departure = if remains { Departure::Interrupted } else { departure };
-        lock(&self.attachments.state).table.ended(&view, &self.key, departure);
+        self.attachments.state.lock().table.ended(&view, &self.key, departure);
     }
 }
 
 impl Drop for Tracked {
     fn drop(&mut self) {
-        lock(&self.attachments.state).table.disconnect(&self.attachments.member.view(), &self.key);
+        self.attachments.state.lock().table.disconnect(&self.attachments.member.view(), &self.key);
         self.attachments.changed.notify_one();
     }
 }

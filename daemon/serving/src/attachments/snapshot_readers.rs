@@ -2,7 +2,6 @@
 //! (docs/design/ownership.md#snapshots).
 
 use super::{Attachments, DELAY, Key, Untracked};
-use crate::lock;
 use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::snapshot_readers::SnapshotReader;
 use raft_meta::{MetaState, PinId};
@@ -10,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use xsan_cluster::Member;
-use xsan_gateway::observer::{Connection, Departure};
+use xsan_gateway::observer::{Connection, Departure, Requester};
 use xsan_types::ErrorKind;
 
 /// Each attempt proposes its record anew, so it must outlast a slow proposal.
@@ -18,15 +17,21 @@ const RECORD_WITHIN: Duration = Duration::from_secs(10);
 
 impl Attachments {
     /// Returns `None` without a quorum, and for a fenced client or a deleted snapshot, which the next attempt refuses.
-    pub async fn admit_to_snapshot(self: Arc<Self>, snapshot: PinId, peer: String) -> Option<Arc<dyn Connection>> {
-        let Some(identity) = self.identify(snapshot.volume, &peer, false) else { return Some(Arc::new(Untracked)) };
+    pub(super) async fn admit_to_snapshot(
+        self: Arc<Self>,
+        snapshot: PinId,
+        requester: &Requester,
+    ) -> Option<Arc<dyn Connection>> {
+        let Some(identity) = self.identify(snapshot.volume, Some(snapshot.root), requester) else {
+            return Some(Arc::new(Untracked));
+        };
         let (member, view) = (self.member.clone(), self.member.view());
-        let client = identity.of_snapshot(snapshot.root).client(member.own());
+        let client = identity.client(member.own());
         if view.snapshot_fence(snapshot.volume, &client).is_some() {
             return None;
         }
         let reader = {
-            let used = &mut lock(&self.state).snapshot_readers;
+            let used = &mut self.state.lock().snapshot_readers;
             let reader = SnapshotReader::new(&view, snapshot, &client, |key| !used.contains(key))?;
             used.insert(reader.key.clone());
             reader
@@ -35,7 +40,7 @@ impl Attachments {
         let ((departure, follow), (recorded, is_recorded)) = (watch::channel(None), oneshot::channel());
         drop(member.env.spawn("snapshot reader", async move {
             record(&self.member, &reader, follow, recorded).await;
-            lock(&self.state).snapshot_readers.remove(&reader.key);
+            self.state.lock().snapshot_readers.remove(&reader.key);
         }));
         let connection = Arc::new(Reader { member, key: (snapshot.volume, client), is_continued, departure });
         if is_supported(&view) {
@@ -90,8 +95,6 @@ struct Reader {
 }
 
 impl Connection for Reader {
-    fn writes(&self) {}
-
     /// The record of its earlier connection may arrive late.
     fn is_fenced(&self) -> bool {
         self.member.view().snapshot_fence(self.key.0, &self.key.1).is_some()

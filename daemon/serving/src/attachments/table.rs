@@ -47,6 +47,7 @@ impl Entry {
     }
 }
 
+#[derive(Default)]
 pub(super) struct Table {
     own: Option<NodeId>,
     entries: BTreeMap<Key, Entry>,
@@ -68,7 +69,7 @@ fn origin(client: &ClientId) -> Option<&str> {
 
 impl Table {
     pub fn new(own: Option<NodeId>) -> Self {
-        Self { own, entries: BTreeMap::new(), needless: BTreeMap::new() }
+        Self { own, ..Self::default() }
     }
 
     pub fn is_empty(&self) -> bool {

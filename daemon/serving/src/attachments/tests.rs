@@ -1,26 +1,15 @@
 use super::identity::{Identity, program};
 use super::table::{Key, Table};
-use raft_meta::format::{ATTACHMENTS_SINCE, DEFAULTS_SINCE};
-use raft_meta::{AckPolicy, Attachment, Command, MetaState, NodeState, Served};
+use raft_meta::format::{DEFAULTS_SINCE, FEATURE_VERSION_MIN};
+use raft_meta::{Attachment, Command, MetaState, Served};
 use xsan_gateway::observer::Departure::{self, Interrupted, Left};
-use xsan_types::{ClusterId, DeviceId, Generation, NodeId, PoolId, VolumeId};
+use xsan_types::{Generation, NodeId, VolumeId};
 
 const VOLUME: VolumeId = VolumeId(1);
 
 fn metadata(version: u16) -> MetaState {
-    let (mut state, node) = (MetaState::new(ClusterId(1), true), NodeId(1));
-    let (scheme, ack) = ("replica(1)".parse().unwrap(), AckPolicy::Replicated);
-    let name = |text: &str| text.parse().unwrap();
-    for command in [
-        Command::AddNode { name: name("n1"), host: name("h1"), rack: None, zone: None },
-        Command::AddDevice { device: DeviceId(1), node, capacity: 100 << 30 },
-        Command::SetNodeState { node, state: NodeState::Up },
-        Command::CreatePool { name: name("p"), scheme, failure_domain: None, pg_count: Some(1), ack },
-        Command::CreateVolume { name: name("v"), pool: PoolId(1), size: 1 << 20, ack: None },
-        Command::RaiseVersion { version },
-    ] {
-        state.apply(&command).unwrap();
-    }
+    let mut state = crate::testing::cluster(1, "replica(1)");
+    state.apply(&Command::RaiseVersion { version }).unwrap();
     state
 }
 
@@ -62,7 +51,7 @@ fn record(table: &mut Table, view: &mut MetaState) -> usize {
 
 #[test]
 fn a_client_stays_attached_across_a_restart_until_it_leaves() {
-    let (mut view, mut before) = (metadata(ATTACHMENTS_SINCE), table(1));
+    let (mut view, mut before) = (metadata(FEATURE_VERSION_MIN), table(1));
     connect(&mut before, &view, process());
     assert_eq!(record(&mut before, &mut view), 1);
 
@@ -78,7 +67,7 @@ fn a_client_stays_attached_across_a_restart_until_it_leaves() {
 
 #[test]
 fn a_reader_neither_continues_a_guest_nor_conflicts_with_one() {
-    let (view, mut table) = (metadata(ATTACHMENTS_SINCE), table(1));
+    let (view, mut table) = (metadata(FEATURE_VERSION_MIN), table(1));
     for identity in [remote(), process().read_only()] {
         let key = connect(&mut table, &view, identity);
         end(&mut table, &view, &key, Interrupted);
@@ -95,7 +84,7 @@ fn a_reader_neither_continues_a_guest_nor_conflicts_with_one() {
 
 #[test]
 fn only_a_client_that_came_after_a_guest_and_has_not_written_is_provisional() {
-    let (mut view, mut first, mut second) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
+    let (mut view, mut first, mut second) = (metadata(FEATURE_VERSION_MIN), table(1), table(2));
     connect(&mut first, &view, process());
     record(&mut first, &mut view);
     connect(&mut second, &view, Identity::Process("tool".into()));
@@ -118,7 +107,7 @@ fn only_a_client_that_came_after_a_guest_and_has_not_written_is_provisional() {
 #[test]
 fn reconnects_cause_no_metadata_writes() {
     for (identity, departure) in [(process as fn() -> Identity, Interrupted), (process, Left), (remote, Left)] {
-        let (mut view, mut table) = (metadata(ATTACHMENTS_SINCE), table(1));
+        let (mut view, mut table) = (metadata(FEATURE_VERSION_MIN), table(1));
         for round in 0..3 {
             let key = connect(&mut table, &view, identity());
             assert_eq!(record(&mut table, &mut view), usize::from(round == 0));
@@ -129,7 +118,7 @@ fn reconnects_cause_no_metadata_writes() {
 
 #[test]
 fn a_record_admits_its_client_until_its_removal_is_proposed() {
-    let (mut view, mut table) = (metadata(ATTACHMENTS_SINCE), table(1));
+    let (mut view, mut table) = (metadata(FEATURE_VERSION_MIN), table(1));
     let [first, second] = [(); 2].map(|()| connect(&mut table, &view, remote()));
     end(&mut table, &view, &first, Left);
     record(&mut table, &mut view);
@@ -146,7 +135,7 @@ fn a_record_admits_its_client_until_its_removal_is_proposed() {
 
 #[test]
 fn a_connected_reader_that_a_writer_of_another_node_has_replaced_is_recorded_again() {
-    let (mut view, mut owner, mut other) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
+    let (mut view, mut owner, mut other) = (metadata(FEATURE_VERSION_MIN), table(1), table(2));
     serve_at(&mut view, 1);
     let reader = connect(&mut other, &view, remote().read_only());
     record(&mut other, &mut view);
@@ -159,7 +148,7 @@ fn a_connected_reader_that_a_writer_of_another_node_has_replaced_is_recorded_aga
 
 #[test]
 fn after_a_failover_only_a_writer_replaces_an_anonymous_client() {
-    let (mut view, mut old, mut new) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
+    let (mut view, mut old, mut new) = (metadata(FEATURE_VERSION_MIN), table(1), table(2));
     let guest = connect(&mut old, &view, remote());
     record(&mut old, &mut view);
 
@@ -187,7 +176,7 @@ fn after_a_failover_only_a_writer_replaces_an_anonymous_client() {
 
 #[test]
 fn a_connected_client_that_another_node_has_released_is_recorded_again() {
-    let (mut view, mut owner, mut other) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
+    let (mut view, mut owner, mut other) = (metadata(FEATURE_VERSION_MIN), table(1), table(2));
     serve_at(&mut view, 1);
     let guest = connect(&mut owner, &view, remote());
     record(&mut owner, &mut view);

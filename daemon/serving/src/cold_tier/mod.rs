@@ -6,17 +6,16 @@ mod others;
 pub(crate) use self::check::{CheckTier, watch};
 use self::others::Others;
 pub(crate) use self::others::ReadCold;
-use crate::lock;
 use lsm_block::Cooling;
 use raft_meta::{MetaState, Tier as Setting};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use xsan_cluster::cold_readers::{Unshared, tier_in_force};
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{TierReport, Trouble};
-use xsan_env::{Buf, Env, Moment, Registry};
+use xsan_env::{Buf, Env, Moment, Mutex, Registry};
 use xsan_objects::{Objects, Place};
 use xsan_pool::{Answer, Bucket, Pool};
 use xsan_tier::{Requests, Tier};
@@ -52,7 +51,7 @@ struct LazyBucket {
 
 impl LazyBucket {
     fn ask<T: Send + 'static>(&self, ask: impl FnOnce(&Tier) -> Answer<T>) -> Answer<T> {
-        let mut tier = lock(&self.tier);
+        let mut tier = self.tier.lock();
         if tier.is_none() {
             match (self.opener)(&self.place) {
                 Ok(objects) => *tier = Some((self.make)(objects)),
@@ -63,11 +62,11 @@ impl LazyBucket {
     }
 
     fn requests(&self) -> Requests {
-        lock(&self.tier).as_ref().map_or_else(Requests::default, Tier::requests)
+        self.tier.lock().as_ref().map_or_else(Requests::default, Tier::requests)
     }
 
     fn read_trouble(&self) -> Option<(Moment, String)> {
-        lock(&self.tier).as_ref()?.read_trouble()
+        self.tier.lock().as_ref()?.read_trouble()
     }
 }
 
@@ -100,7 +99,7 @@ impl Bucket for LazyBucket {
     }
 
     fn confirm_missing(&self, segment: SegmentName) -> Result<(), String> {
-        lock(&self.tier).as_ref().map_or(Ok(()), |tier| tier.confirm_missing(segment))
+        self.tier.lock().as_ref().map_or(Ok(()), |tier| tier.confirm_missing(segment))
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()> {
@@ -141,14 +140,14 @@ impl ColdTiers {
     /// Handles [`ReadCold`].
     pub(crate) async fn read_here(&self, ReadCold { pool, segment, range, is_fresh }: ReadCold) -> Option<Vec<u8>> {
         let length = range.end.checked_sub(range.start).filter(|length| *length <= xsan_tier::PIECE_BYTES);
-        let bucket = length.and(lock(&self.known).get(&pool).map(|applied| Arc::clone(&applied.bucket)))?;
+        let bucket = length.and(self.known.lock().get(&pool).map(|applied| Arc::clone(&applied.bucket)))?;
         let found = bucket.ask(|tier| tier.get(segment, range, is_fresh)).await.ok()?;
         Some(found.map_or_else(Vec::new, |bytes| bytes.to_vec()))
     }
 
     /// Applies a pool's bucket setting from the metadata.
     pub fn follow(&self, view: &MetaState, id: PoolId, pool: &Pool) {
-        let mut known = lock(&self.known);
+        let mut known = self.known.lock();
         let Some((wanted, in_force)) = view.tiers.get(&id).zip(tier_in_force(view, id)) else {
             if known.remove(&id).is_some() {
                 pool.set_cooling(Cooling::Never, None);
@@ -181,7 +180,7 @@ impl ColdTiers {
 
     /// The state of each bucket.
     pub fn reports(&self, pools: &BTreeMap<PoolId, Arc<Pool>>) -> BTreeMap<PoolId, TierReport> {
-        let (known, now) = (lock(&self.known), self.env.now());
+        let (known, now) = (self.known.lock(), self.env.now());
         let report = |(id, Applied { setting, bucket, .. }): (&PoolId, &Applied)| {
             let troubles = pools.get(id)?.bucket_troubles();
             let trouble = |(since, reason)| Trouble { seconds: now.since(since).as_secs(), reason };

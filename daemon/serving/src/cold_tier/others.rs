@@ -1,17 +1,16 @@
 //! Reads of a pool's bucket by other hosts: to confirm an upload (P13), and on behalf of a host that lacks the bucket.
 
-use crate::lock;
 use raft_meta::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::cold_readers::{Unshared, domain_of, domains_needed};
 use xsan_cluster::maps::answers;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::rpc;
-use xsan_env::Buf;
+use xsan_env::{Buf, Mutex};
 use xsan_pool::Answer;
 use xsan_tier::PIECE_BYTES;
 use xsan_types::{NodeId, PoolId, SegmentName};
@@ -63,7 +62,7 @@ impl Others {
         let own = view.node(own).map(|node| domain_of(node, pool));
         let online = view.data_nodes().filter(|node| answers(node.state)).map(|node| (node.id, domain_of(node, pool)));
         let hosts = online.filter(|(_, domain)| Some(domain) != own.as_ref()).collect();
-        *lock(&self.confirmers) = Confirmers { hosts, needed: domains_needed(view, pool).saturating_sub(1) };
+        *self.confirmers.lock() = Confirmers { hosts, needed: domains_needed(view, pool).saturating_sub(1) };
     }
 
     /// `None` if the host does not respond, or cannot use the bucket.
@@ -78,7 +77,7 @@ impl Others {
 
     /// Has hosts of enough other failure domains read the end of a new object. The segment selects the first, to spread the load.
     pub async fn confirm(self: Arc<Self>, segment: SegmentName, offset: u64, tail: Vec<u8>) -> Result<(), String> {
-        let (Confirmers { mut hosts, needed }, mut confirmed) = (lock(&self.confirmers).clone(), BTreeSet::new());
+        let (Confirmers { mut hosts, needed }, mut confirmed) = (self.confirmers.lock().clone(), BTreeSet::new());
         let first = segment.number.checked_rem(hosts.len() as u64).unwrap_or(0);
         hosts.rotate_left(first as usize);
         for (node, domain) in hosts {

@@ -1,6 +1,6 @@
 //! Keeps requests that wait for a cold tier or a source from delaying others.
 
-use super::{Outcome, VolumeExport};
+use super::VolumeExport;
 use crate::qos::InFlight;
 use crate::volumes::Attached;
 use lsm_block::VolumeError;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
-use xsan_gateway::ExportError;
+use xsan_gateway::{ExportError, Outcome};
 use xsan_types::BLOCK_BYTES;
 
 /// After this time, a read is assumed to wait for the cold tier.
@@ -32,12 +32,12 @@ impl VolumeExport {
     ///
     /// The engine reads these blocks to merge them. A change that has begun cannot be cancelled, and the next client waits for it
     /// (P12). This wait, in contrast, ends when the client leaves.
-    pub(super) fn after_partial_blocks(
+    pub(super) fn after_partial_blocks<F: Future<Output = Result<(), VolumeError>> + Send + 'static>(
         &self,
         operation: &'static str,
         offset: u64,
         length: u64,
-        change: impl FnOnce() -> BoxFuture<'static, Result<(), VolumeError>> + Send + 'static,
+        change: impl FnOnce() -> F + Send + 'static,
     ) -> Outcome<()> {
         let partial = [offset, offset + length].map(|edge| (edge % BLOCK_BYTES != 0).then_some(edge / BLOCK_BYTES));
         if partial == [None, None] || !self.attached.may_read_external_data() {
@@ -46,7 +46,7 @@ impl VolumeExport {
         let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
         let reads = partial.into_iter().flatten().map(|block| attached.volume.read(block * BLOCK_BYTES, BLOCK_BYTES));
         let mut reads = futures::future::join_all(reads);
-        let change = self.logged(operation, Box::pin(async move { change().await }));
+        let change = self.logged(operation, async move { change().await });
         Box::pin(async move {
             let reads = loop {
                 match attached.env.timeout(STALLED_AFTER, &mut reads).await {

@@ -3,45 +3,22 @@
 pub(crate) mod cold;
 pub mod snapshot;
 
-use self::snapshot::{parts_of, snapshot_info};
-use crate::volumes::{Attached, VolumeManager, capacity};
+use self::snapshot::snapshot_info;
+use crate::volumes::{Attached, capacity};
+use futures::TryFutureExt;
 use lsm_block::index::StatusRun;
 use lsm_block::{Piece, VolumeError};
 use raft_meta::MetaState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
-use std::time::Duration;
-use xsan_cluster::ClusterError;
-use xsan_cluster::report::KeptOut;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
-use xsan_gateway::server::Server;
-use xsan_gateway::{
-    ClientInfo, Export, ExportError, ExportInfo, Exports, OpenError, ReadPiece, StatusExtent, Transport,
-};
+use xsan_gateway::{Export, ExportError, ExportInfo, Outcome, ReadPiece, StatusExtent, Transport};
 use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
 /// Largest payload of one request: what every NBD client may send (32 MiB).
 const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
-
-/// How long the requests in flight may take before their clients are made to reconnect.
-pub(crate) const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
-
-/// The clients that may not write to a volume because another client does.
-pub fn blocked_writers(gateway: &Server, volumes: &VolumeManager) -> Vec<KeptOut> {
-    let served = volumes.statuses().into_keys();
-    let clients = served.flat_map(|volume| gateway.clients(&export_key(volume)).into_iter().map(move |c| (volume, c)));
-    let blocked = |(volume, client): (VolumeId, ClientInfo)| {
-        Some(KeptOut { volume, client: client.peer.address, writer: client.kept_out_by? })
-    };
-    clients.filter_map(blocked).collect()
-}
-
-/// Closes the connections of a volume's clients, so that they reconnect: only then do they learn its new size.
-pub async fn reconnect_clients(gateway: &Server, volume: VolumeId) {
-    gateway.reconnect(&export_key(volume), ANSWERED_WITHIN).await;
-}
 
 /// One client's session on a volume.
 pub struct VolumeExport {
@@ -76,19 +53,24 @@ pub fn export_key(volume: VolumeId) -> String {
     volume.to_string()
 }
 
-/// The inverse of [`export_key`]; `None` for the key of a snapshot.
-pub(crate) fn volume_of_key(key: &str) -> Option<VolumeId> {
-    key.strip_prefix('v')?.parse().ok().map(VolumeId)
+/// The volume of an export's key, and the root if that is the key of a snapshot.
+pub(crate) fn parse_key(key: &str) -> Option<(VolumeId, Option<u64>)> {
+    let (volume, root) = key.split_once('@').map_or((key, None), |(volume, root)| (volume, root.parse().ok()));
+    Some((VolumeId(volume.strip_prefix('v')?.parse().ok()?), root))
 }
 
-/// The volume and the root of a snapshot's key.
-pub(crate) fn snapshot_of_key(key: &str) -> Option<(VolumeId, u64)> {
-    let (volume, root) = key.split_once('@')?;
-    volume_of_key(volume).zip(root.parse().ok())
+/// The names of all volumes, as the gateway lists them.
+pub fn list(view: &MetaState) -> Vec<(String, String)> {
+    view.volume_names.keys().map(|name| (name.to_string(), String::new())).collect()
 }
 
-/// What a client may know of a volume before it opens it.
-pub fn volume_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
+/// What a client may know of a volume or a snapshot before it opens it.
+pub fn export_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
+    volume_info(view, name, transport).or_else(|| snapshot_info(view, name, transport))
+}
+
+/// The same, only of a volume.
+pub(crate) fn volume_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
     view.volume_named(name).map(|volume| info(view, &export_key(volume.id), name, volume.register().size, transport))
 }
 
@@ -112,7 +94,7 @@ fn info(view: &MetaState, key: &str, name: &str, size: u64, transport: Transport
 /// Translates a volume's error for the client (docs/errors.md).
 fn export_error(attached: &Attached, error: &VolumeError) -> ExportError {
     attached.note_failure();
-    if attached.has_moved() { ExportError::Moved } else { error_of(error) }
+    if attached.has_moved.load(Ordering::Relaxed) { ExportError::Moved } else { error_of(error) }
 }
 
 pub(crate) fn error_of(error: &VolumeError) -> ExportError {
@@ -129,25 +111,20 @@ pub(crate) fn error_of(error: &VolumeError) -> ExportError {
     }
 }
 
-pub(crate) type Outcome<T> = BoxFuture<'static, Result<T, ExportError>>;
-
 impl VolumeExport {
-    fn logged<T: Send + 'static>(
-        &self,
-        operation: &'static str,
-        outcome: BoxFuture<'static, Result<T, VolumeError>>,
-    ) -> Outcome<T> {
+    fn logged<T, F>(&self, operation: &'static str, outcome: F) -> Outcome<T>
+    where
+        F: Future<Output = Result<T, VolumeError>> + Send + 'static,
+    {
         let attached = Arc::clone(&self.attached);
-        Box::pin(async move {
-            outcome.await.map_err(|error| {
-                match error.kind() {
-                    // A full pool is logged once elsewhere: a guest may retry thousands of times.
-                    ErrorKind::NoSpace => tracing::debug!(operation, %error, "request failed"),
-                    _ => tracing::warn!(operation, %error, "request failed"),
-                }
-                export_error(&attached, &error)
-            })
-        })
+        Box::pin(outcome.map_err(move |error| {
+            match error.kind() {
+                // A full pool is logged once elsewhere: a guest may retry thousands of times.
+                ErrorKind::NoSpace => tracing::debug!(operation, %error, "request failed"),
+                _ => tracing::warn!(operation, %error, "request failed"),
+            }
+            export_error(&attached, &error)
+        }))
     }
 }
 
@@ -161,7 +138,7 @@ impl Export for VolumeExport {
     }
 
     fn is_shared(&self) -> bool {
-        self.attached.is_shared()
+        self.attached.meta.view().is_shared(self.attached.id)
     }
 
     fn client_left(&self) {
@@ -198,17 +175,13 @@ impl Export for VolumeExport {
         let pieces = self.attached.volume.read(offset, u64::from(length));
         let (attached, in_flight) = (Arc::clone(&self.attached), self.attached.qos.begin(length.into()));
         Box::pin(async move {
-            let pieces = cold::read(&attached, pieces, in_flight);
-            match attached.latency.of_read(pieces).await {
-                Ok(pieces) => {
-                    attached.latency.add_read_bytes(length.into());
-                    Ok(read_pieces(pieces))
-                }
-                Err(error) => {
-                    tracing::warn!(offset, length, %error, "read failed");
-                    Err(export_error(&attached, &error))
-                }
-            }
+            let began = attached.env.now();
+            let pieces = cold::read(&attached, pieces, in_flight).await.map_err(|error| {
+                tracing::warn!(offset, length, %error, "read failed");
+                export_error(&attached, &error)
+            })?;
+            attached.latency.reads.record(attached.env.now().since(began), length.into());
+            Ok(read_pieces(pieces))
         })
     }
 
@@ -217,22 +190,21 @@ impl Export for VolumeExport {
         self.after_partial_blocks("write", offset, data.len() as u64, move || {
             let bytes = data.len() as u64;
             let mut in_flight = attached.qos.begin(bytes);
-            Box::pin(async move {
-                let stalls = || attached.limits.stalls.load(Ordering::Relaxed);
-                let before = stalls();
-                let write = capacity::write(Arc::clone(&attached), offset, data, fua, client_left);
-                let mut write = std::pin::pin!(attached.latency.of_write(write));
-                let outcome = std::future::poll_fn(|context| {
+            async move {
+                let (began, stalls) = (attached.env.now(), attached.limits.stalls.load(Ordering::Relaxed));
+                let mut write = std::pin::pin!(capacity::write(Arc::clone(&attached), offset, data, fua, client_left));
+                let written = std::future::poll_fn(|context| {
                     let outcome = write.as_mut().poll(context);
                     // A full pool must not affect the tenants of others.
-                    if matches!(outcome, Poll::Ready(Err(_))) || stalls() != before {
+                    if matches!(outcome, Poll::Ready(Err(_)))
+                        || attached.limits.stalls.load(Ordering::Relaxed) != stalls
+                    {
                         in_flight.leave_isolation();
                     }
                     outcome
                 });
-                let outcome = outcome.await;
-                outcome.inspect(|()| attached.latency.add_written_bytes(bytes))
-            })
+                written.await.inspect(|()| attached.latency.writes.record(attached.env.now().since(began), bytes))
+            }
         })
     }
 
@@ -241,13 +213,15 @@ impl Export for VolumeExport {
     }
 
     fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
-        let trim = capacity::trim(Arc::clone(&self.attached), offset, length, fua, Arc::clone(&self.client_left));
-        self.logged("trim", Box::pin(trim))
+        let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
+        self.logged("trim", capacity::trim(attached, offset, length, fua, client_left))
     }
 
     fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> Outcome<()> {
-        let zero = capacity::zero(Arc::clone(&self.attached), offset, length, fua, Arc::clone(&self.client_left));
-        self.after_partial_blocks("zero", offset, length, move || Box::pin(zero))
+        let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
+        self.after_partial_blocks("zero", offset, length, move || {
+            capacity::zero(attached, offset, length, fua, client_left)
+        })
     }
 
     fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {
@@ -283,42 +257,6 @@ fn cut<T>(runs: impl Iterator<Item = (u64, T)>, mut skip: u64, mut left: u64) ->
         }
     }
     extents
-}
-
-impl Exports for VolumeManager {
-    fn list(&self) -> BoxFuture<'static, Vec<(String, String)>> {
-        let names = self.view().volume_names.keys().map(|name| (name.as_str().to_owned(), String::new())).collect();
-        Box::pin(async move { names })
-    }
-
-    fn info(&self, name: &str, transport: Transport) -> BoxFuture<'static, Option<ExportInfo>> {
-        let (view, name) = (self.view(), crate::incomplete::without_token(name));
-        let found = volume_info(&view, name, transport).or_else(|| snapshot_info(&view, name, transport));
-        Box::pin(async move { found })
-    }
-
-    fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
-        let manager = self.clone();
-        let name = name.to_owned();
-        Box::pin(async move {
-            if parts_of(&name).is_some() {
-                return manager.open_snapshot(&name, transport).await;
-            }
-            crate::incomplete::check(&manager.view(), &name)?;
-            let name = crate::incomplete::without_token(&name);
-            let Some(id) = manager.view().volume_named(name).map(|volume| volume.id) else {
-                return Err(OpenError::NotFound);
-            };
-            match manager.attach(id).await {
-                Ok(attached) => Ok(Arc::new(VolumeExport::new(attached, transport)) as Arc<dyn Export>),
-                Err(ClusterError::NoVolume(_)) => Err(OpenError::NotFound),
-                Err(error) => {
-                    tracing::warn!(volume = name, %error, "cannot serve the volume");
-                    Err(OpenError::Unavailable(error.to_string()))
-                }
-            }
-        })
-    }
 }
 
 #[cfg(test)]

@@ -1,22 +1,29 @@
 //! A snapshot as the gateway sees it: a read-only export named `VOLUME@SNAPSHOT`, which every host can serve (docs/design/index.md#snapshots).
 
-use super::Outcome;
 use crate::qos::VolumeQos;
 use crate::volumes::VolumeManager;
 use lsm_block::VolumeError;
 use raft_meta::{MetaState, PinId};
 use std::sync::Arc;
 use tokio::sync::OnceCell;
-use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
+use xsan_gateway::export::ready;
 use xsan_gateway::{
-    Base, ChangedExtent, Export, ExportError, ExportInfo, OpenError, ReadPiece, StatusExtent, Transport,
+    Base, ChangedExtent, Export, ExportError, ExportInfo, OpenError, Opened, Outcome, ReadPiece, StatusExtent,
+    Transport,
 };
 use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
 /// Volume and snapshot of an export that is called `VOLUME@SNAPSHOT`.
 pub fn parts_of(name: &str) -> Option<(&str, &str)> {
     name.split_once('@')
+}
+
+/// The snapshot that an export of this name has now.
+pub(crate) fn pin_of(view: &MetaState, name: &str) -> Option<PinId> {
+    let (volume, snapshot) = parts_of(name)?;
+    let volume = view.volume_named(volume)?.id;
+    Some(PinId { volume, root: view.snapshot_named(volume, snapshot)?.0.segment.number })
 }
 
 fn key(volume: VolumeId, pin: u64) -> String {
@@ -42,13 +49,10 @@ impl VolumeManager {
     ///
     /// # Errors
     /// The snapshot does not exist or cannot be read.
-    pub async fn open_snapshot(&self, name: &str, transport: Transport) -> Result<Arc<dyn Export>, OpenError> {
+    pub async fn open_snapshot(&self, name: &str, transport: Transport) -> Opened {
         let view = self.view();
         let info = snapshot_info(&view, name, transport).ok_or(OpenError::NotFound)?;
-        let (volume, snapshot) = parts_of(name).ok_or(OpenError::NotFound)?;
-        let volume = view.volume_named(volume).ok_or(OpenError::NotFound)?.id;
-        let (pin, _) = view.snapshot_named(volume, snapshot).ok_or(OpenError::NotFound)?;
-        let root = pin.segment.number;
+        let PinId { volume, root } = pin_of(&view, name).ok_or(OpenError::NotFound)?;
         let bases = view.snapshots_of(volume).map(|(other, ..)| other).filter(|other| *other != root).collect();
         let key = key(volume, root);
         let snapshot = self.open_snapshot_with(PinId { volume, root }, true).await.map_err(|error| {
@@ -72,10 +76,6 @@ struct SnapshotExport {
     /// The base snapshot of a comparison, and its index in `info.others`.
     other: Arc<OnceCell<(usize, Arc<lsm_block::Snapshot>)>>,
     qos: Arc<VolumeQos>,
-}
-
-fn read_only<T: Send + 'static>() -> Outcome<T> {
-    Box::pin(std::future::ready(Err(ExportError::ReadOnly)))
 }
 
 fn error_of(error: &VolumeError) -> ExportError {
@@ -114,20 +114,8 @@ impl Export for SnapshotExport {
         })
     }
 
-    fn write(&self, _: u64, _: Buf, _: bool) -> Outcome<()> {
-        read_only()
-    }
-
     fn flush(&self) -> Outcome<()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn trim(&self, _: u64, _: u64, _: bool) -> Outcome<()> {
-        read_only()
-    }
-
-    fn zero(&self, _: u64, _: u64, _: bool, _: bool) -> Outcome<()> {
-        read_only()
+        ready(Ok(()))
     }
 
     fn base(&self, other: usize) -> Option<Base> {

@@ -81,14 +81,22 @@ impl Ownership {
                 return Ok((attached, transition));
             }
             let name = view.volume(id).ok_or_else(|| ClusterError::NoVolume(id.to_string()))?.name.to_string();
-            let guard = self.protect(&view, id, demand, is_wanted).await?;
+            // It keeps a late step from disconnecting a client that has arrived meanwhile.
+            let guard = Guard::of(&view, id);
+            guard.check(&view)?;
+            if demand == Demand::Forced {
+                // A host that has just been frozen learns only now that the caller has left.
+                self.member.newest_view().await?;
+            }
+            // In this order, the guard covers every client that arrives after the caller has left.
+            is_wanted().ok_or(ClusterError::Left)?;
             let owner = Owner::of(&view, id, self.member.own());
             let mut step = attempt.begin(owner, env.now());
             if let Step::Ask(node, timeout) = step {
                 let reply = self.ask(id, node, demand, guard, timeout, is_wanted).await;
                 step = attempt.answered(owner, reply.as_ref(), env.now());
                 if step == Step::Claim && reply != Some(Reply::Done) {
-                    is_wanted().then_some(()).ok_or(ClusterError::Left)?;
+                    is_wanted().ok_or(ClusterError::Left)?;
                     tracing::warn!(volume = name, owner = %node, ?reply, "taking over the volume without a clean handover");
                 }
             }
@@ -110,24 +118,6 @@ impl Ownership {
             drop(transition);
             env.sleep(POLL_EVERY).await;
         }
-    }
-
-    /// The guard that keeps a late step from disconnecting a client that has arrived meanwhile.
-    async fn protect(
-        &self,
-        view: &MetaState,
-        id: VolumeId,
-        demand: Demand,
-        is_wanted: &impl Fn() -> bool,
-    ) -> Result<Guard, ClusterError> {
-        let guard = Guard::of(view, id);
-        guard.check(view)?;
-        if demand == Demand::Forced {
-            // A host that has just been frozen learns only now that the caller has left.
-            self.member.newest_view().await?;
-        }
-        // In this order, the guard covers every client that arrives after the caller has left.
-        is_wanted().then_some(guard).ok_or(ClusterError::Left)
     }
 
     async fn ask(

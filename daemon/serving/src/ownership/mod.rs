@@ -16,14 +16,15 @@ use crate::guard::{Confirmations, Guard};
 use crate::protocol::{Guarded, GuardedReply, Reply};
 use crate::volumes::{Attached, VolumeCursor, VolumeManager};
 use raft_meta::{Consensus, MetaState};
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use xsan_cluster::rpc::Request;
 use xsan_cluster::{ClusterError, Member};
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
+use xsan_gateway::ClientInfo;
 use xsan_gateway::server::Server;
+use xsan_gateway::sessions::Sessions;
 use xsan_types::{NodeId, VolumeId};
 
 /// The pause before a step is repeated.
@@ -49,7 +50,7 @@ pub(crate) struct Ownership {
     /// Limits the requests of read-only clients at other nodes, because journal appends share their connections.
     pub forwarded: Semaphore,
     attachments: Arc<Attachments>,
-    phases: Arc<Phases>,
+    pub phases: Arc<Phases>,
     /// What [`Ownership::fence`] has examined.
     fenced: Mutex<VolumeCursor>,
 }
@@ -65,18 +66,9 @@ impl Ownership {
         &self.member.env
     }
 
-    pub fn phase(&self, id: VolumeId) -> Option<Phase> {
-        self.phases.of(id)
-    }
-
-    /// The volumes that are being claimed or released.
-    pub fn in_transit(&self) -> BTreeSet<VolumeId> {
-        self.phases.volumes()
-    }
-
     /// The volume, if clients may use it here now.
     pub fn served(&self, id: VolumeId) -> Option<Arc<Attached>> {
-        self.owned(&self.member.view(), id).filter(|_| self.phase(id).is_none())
+        self.owned(&self.member.view(), id).filter(|_| self.phases.of(id).is_none())
     }
 
     fn owned(&self, view: &MetaState, id: VolumeId) -> Option<Arc<Attached>> {
@@ -90,7 +82,7 @@ impl Ownership {
         if let Some(attached) = self.volumes.serving(id) {
             return Some(attached);
         }
-        if !self.is_recorded(&self.member.view(), id) || self.phase(id) == Some(Phase::Releasing) {
+        if !self.is_recorded(&self.member.view(), id) || self.phases.of(id) == Some(Phase::Releasing) {
             return None;
         }
         self.open(id, Demand::Routine).await.ok()
@@ -102,22 +94,27 @@ impl Ownership {
         attached.volume.prepare_close().await.into()
     }
 
-    /// The number of clients that are connected to a volume here.
-    pub fn clients(&self, id: VolumeId) -> usize {
-        self.gateway.get().map_or(0, |gateway| gateway.clients(&export_key(id)).len())
+    /// The connections of the gateway, once that is set.
+    pub fn sessions(&self) -> Option<&Sessions> {
+        self.gateway.get().map(Server::sessions)
+    }
+
+    /// The clients that are connected to a volume here.
+    pub fn clients(&self, id: VolumeId) -> Vec<ClientInfo> {
+        self.sessions().map_or_default(|sessions| sessions.clients(&export_key(id)))
     }
 
     /// Disconnects all clients of a volume.
     pub async fn disconnect(&self, id: VolumeId) {
-        if let Some(gateway) = self.gateway.get() {
-            gateway.disconnect(&export_key(id)).await;
+        if let Some(sessions) = self.sessions() {
+            sessions.disconnect(&export_key(id)).await;
         }
     }
 
     /// Disconnects the clients that may write, after they have had `grace` to receive their responses.
     pub async fn disconnect_writers(&self, id: VolumeId, grace: Duration) {
-        if let Some(gateway) = self.gateway.get() {
-            gateway.disconnect_writers(&export_key(id), grace).await;
+        if let Some(sessions) = self.sessions() {
+            sessions.disconnect_writers(&export_key(id), grace).await;
         }
     }
 
@@ -155,6 +152,17 @@ impl Ownership {
         timeout: Duration,
     ) -> Option<R::Response> {
         self.unless_gone(id, owner, self.member.call(owner, request, timeout)).await.flatten()
+    }
+
+    /// As [`Self::call_owner`], with an error instead of `None`.
+    pub async fn call<R: Request>(
+        &self,
+        id: VolumeId,
+        owner: NodeId,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<R::Response, ClusterError> {
+        self.call_owner(id, owner, request, timeout).await.ok_or_else(|| self.member.no_answer(owner))
     }
 
     /// Sends a request that must have no effect on a client that arrives after `guard` was read, or after `is_wanted` has become false.

@@ -1,11 +1,11 @@
 //! The volumes that this process is claiming or releasing. Each makes one such transition at a time.
 
-use crate::lock;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::Notify;
+use xsan_env::Mutex;
 use xsan_types::VolumeId;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,22 +15,23 @@ pub(crate) enum Phase {
 }
 
 #[derive(Default)]
-pub(super) struct Phases {
+pub(crate) struct Phases {
     of: Mutex<BTreeMap<VolumeId, Phase>>,
     ended: Notify,
 }
 
 impl Phases {
     pub fn of(&self, volume: VolumeId) -> Option<Phase> {
-        lock(&self.of).get(&volume).copied()
+        self.of.lock().get(&volume).copied()
     }
 
+    /// The volumes that are being claimed or released.
     pub fn volumes(&self) -> BTreeSet<VolumeId> {
-        lock(&self.of).keys().copied().collect()
+        self.of.lock().keys().copied().collect()
     }
 
     pub fn try_enter(self: &Arc<Self>, volume: VolumeId, phase: Phase) -> Option<Transition> {
-        let mut phases = lock(&self.of);
+        let mut phases = self.of.lock();
         let Entry::Vacant(entry) = phases.entry(volume) else { return None };
         entry.insert(phase);
         Some(Transition { phases: Arc::clone(self), volume })
@@ -56,7 +57,7 @@ pub(crate) struct Transition {
 
 impl Drop for Transition {
     fn drop(&mut self) {
-        lock(&self.phases.of).remove(&self.volume);
+        self.phases.of.lock().remove(&self.volume);
         self.phases.ended.notify_waiters();
     }
 }

@@ -4,9 +4,7 @@ use super::phases::Phase;
 use super::rules::{Holders, LEADER_DECIDES_WITHIN, RELEASE_FOR, respond};
 use super::{Ownership, POLL_EVERY};
 use crate::attachments::RECORD_FOR;
-use crate::export::export_key;
 use crate::guard::Guard;
-use crate::lock;
 use crate::protocol::{Release, Reply};
 use crate::volumes::Attached;
 use raft_meta::{Command, Consensus, MetaState};
@@ -18,7 +16,7 @@ use xsan_types::{Generation, NodeId, VolumeId};
 
 impl Ownership {
     fn holders(&self, attached: &Attached) -> Holders {
-        let clients = self.gateway.get().map(|gateway| gateway.clients(&export_key(attached.id))).unwrap_or_default();
+        let clients = self.clients(attached.id);
         let readers = clients.iter().filter(|client| client.read_only).count();
         Holders {
             writers: attached.writers.load(Ordering::Relaxed).max(clients.len() - readers),
@@ -32,7 +30,7 @@ impl Ownership {
     /// and disconnects them.
     pub async fn release(&self, request: Release, sender: Option<NodeId>, drain: impl Future<Output = ()>) -> Reply {
         let (id, attached) = (request.volume, self.volumes.serving(request.volume));
-        if let Some(reply) = respond(&request, self.phase(id), attached.as_deref().map(|it| self.holders(it))) {
+        if let Some(reply) = respond(&request, self.phases.of(id), attached.as_deref().map(|it| self.holders(it))) {
             return reply;
         }
         let Some((attached, transition)) = attached.zip(self.phases.try_enter(id, Phase::Releasing)) else {
@@ -79,7 +77,7 @@ impl Ownership {
         let view = self.member.newest_view().await?;
         let name = &view.volume(id).ok_or_else(|| ClusterError::NoVolume(id.to_string()))?.name;
         let in_use = |clients| Err(ClusterError::InUse { name: name.to_string(), clients });
-        let clients = self.clients(id);
+        let clients = self.clients(id).len();
         if clients > 0 && !force {
             return in_use(clients);
         }
@@ -112,7 +110,7 @@ impl Ownership {
 
     /// Stops serving the volumes that have a newer owner or were deleted, and applies renames.
     pub fn fence(self: &Arc<Self>, view: &MetaState) {
-        let changed = self.volumes.changed(&mut lock(&self.fenced), view);
+        let changed = self.volumes.changed(&mut self.fenced.lock(), view);
         for (id, status) in changed.iter().map(|attached| (attached.id, attached.volume.status())) {
             let this = Arc::clone(self);
             if view.is_trashed(id) && self.volumes.serving(id).is_some_and(|attached| !attached.is_for_repair()) {
@@ -131,7 +129,7 @@ impl Ownership {
             }
             let Some(attached) = self.volumes.evict(id) else { continue };
             tracing::info!(volume = attached.name(), generation = %status.generation, "another node has taken over the volume");
-            attached.mark_moved();
+            attached.has_moved.store(true, Ordering::Relaxed);
             attached.volume.abandon();
             self.changed.notify_one();
             drop(self.env().spawn("fenced volume", async move {

@@ -5,14 +5,13 @@
 use super::ceiling::{Ceiling, Controller};
 use super::usage::Usage;
 use super::{PUBLISH_EVERY, REMOTE_VALID_FOR};
-use crate::lock;
 use raft_meta::MetaState;
 use raft_meta::options::{TENANT_ISOLATION, Target};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex};
 use xsan_types::{NodeId, PoolId, VolumeId};
 
 /// Values of [`TENANT_ISOLATION`].
@@ -58,7 +57,7 @@ impl Isolation {
 
     /// Receives the ceiling of another node.
     pub(crate) fn receive(self: &Arc<Self>, node: NodeId, ceiling: Ceiling) {
-        lock(&self.state).remote.insert(node, (ceiling, self.env.now().after(REMOTE_VALID_FOR)));
+        self.state.lock().remote.insert(node, (ceiling, self.env.now().after(REMOTE_VALID_FOR)));
         self.lower(ceiling);
     }
 
@@ -66,7 +65,7 @@ impl Isolation {
     pub(super) fn member(self: &Arc<Self>, view: &MetaState, id: VolumeId) -> Option<Member> {
         let volume = view.volume(id).filter(|_| view.has_tenants())?;
         let tenant = view.tenant_of(volume.name.as_str());
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.owners.retain(|_, usage| usage.strong_count() > 0);
         let mode_of = |pool| view.option(Target::Pool(pool), TENANT_ISOLATION);
         state.controllers.retain(|pool, _| view.pools.contains_key(pool) && mode_of(*pool) != Some(OFF));
@@ -76,7 +75,7 @@ impl Isolation {
         *known = Arc::downgrade(&usage);
         let mode = mode_of(volume.pool);
         let controller = (mode != Some(OFF)).then(|| Arc::clone(state.controllers.entry(volume.pool).or_default()));
-        controller.iter().for_each(|controller| lock(controller).is_strict = mode == Some(STRICT));
+        controller.iter().for_each(|controller| controller.lock().is_strict = mode == Some(STRICT));
         Some(Member { isolation: Arc::clone(self), usage, is_tenant: tenant.is_some(), controller })
     }
 
@@ -86,7 +85,7 @@ impl Isolation {
     }
 
     fn lower(self: &Arc<Self>, ceiling: Ceiling) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         self.ceiling.fetch_min(ceiling.into(), Ordering::Relaxed);
         if ceiling != Ceiling::NONE && !std::mem::replace(&mut state.is_watched, true) {
             drop(self.env.spawn("ceiling", Arc::clone(self).watch()));
@@ -106,9 +105,9 @@ impl Isolation {
 
     /// Returns the lowest ceiling of this process and that of the others, unless neither has one.
     fn update(&self, now: Moment) -> Option<(Ceiling, Ceiling)> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.remote.retain(|_, (_, until)| now < *until);
-        let own = state.controllers.values().map(|it| lock(it).ceiling(now)).fold(Ceiling::NONE, Ceiling::min);
+        let own = state.controllers.values().map(|it| it.lock().ceiling(now)).fold(Ceiling::NONE, Ceiling::min);
         let remote = state.remote.values().map(|(ceiling, _)| *ceiling).fold(Ceiling::NONE, Ceiling::min);
         self.ceiling.store(own.min(remote).into(), Ordering::Relaxed);
         state.is_watched = own.min(remote) != Ceiling::NONE;
@@ -132,11 +131,11 @@ impl Member {
 
     /// Charges a request, and returns how long it must wait.
     pub(super) fn delay(&self, now: Moment, ceiling: Ceiling, units: u64) -> Option<Duration> {
-        self.is_tenant.then(|| lock(&self.usage).delay(now, ceiling, units))?
+        self.is_tenant.then(|| self.usage.lock().delay(now, ceiling, units))?
     }
 
     pub(super) fn begin(self: &Arc<Self>, now: Moment, units: u64) -> Request {
-        Request { member: Arc::clone(self), units, divisor: lock(&self.usage).begin(now, units) }
+        Request { member: Arc::clone(self), units, divisor: self.usage.lock().begin(now, units) }
     }
 }
 
@@ -156,7 +155,7 @@ impl Request {
     pub(super) fn end(self, now: Moment, began: Moment) {
         let Member { isolation, usage, controller, .. } = &*self.member;
         let has_become_heavy = {
-            let mut usage = lock(usage);
+            let mut usage = usage.lock();
             usage.end(self.units);
             usage.is_heavy(now)
         };
@@ -164,7 +163,7 @@ impl Request {
             return;
         };
         let lowered = {
-            let mut controller = lock(controller);
+            let mut controller = controller.lock();
             controller.observe(now, began, now.since(began) / divisor).then(|| controller.ceiling(now))
         };
         if let Some(ceiling) = lowered {

@@ -13,22 +13,20 @@ mod pressure;
 pub mod throttle;
 mod usage;
 
-pub use self::account::Reservation;
 pub use self::pressure::Pressure;
-pub use xsan_api::MEASURED_DEPTH;
 
+use self::account::Reservation;
 use self::admission::{Admission, WAIT_MAX, units};
 use self::isolation::{Isolation, Member, Request};
 use self::pressure::Damper;
-use crate::lock;
 use raft_meta::MetaState;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex};
 use xsan_types::{NodeId, VolumeId};
 
 /// How often the pressure is updated while it has a source.
@@ -62,15 +60,8 @@ pub struct Qos {
 impl Qos {
     /// Has no pressure yet.
     pub fn new(env: &Env) -> Arc<Self> {
-        let (pressure, sources) = (AtomicU8::default(), Mutex::default());
-        Arc::new(Self {
-            env: env.clone(),
-            pressure,
-            sources,
-            publish: OnceLock::new(),
-            totals: latency::Totals::default(),
-            isolation: Isolation::new(env),
-        })
+        let (pressure, sources, publish, totals) = Default::default();
+        Arc::new(Self { env: env.clone(), pressure, sources, publish, totals, isolation: Isolation::new(env) })
     }
 
     /// The guest I/O of the process.
@@ -111,7 +102,7 @@ impl Qos {
 
     fn add_source(self: &Arc<Self>, add: impl FnOnce(&mut Sources)) {
         let was_watched = {
-            let mut sources = lock(&self.sources);
+            let mut sources = self.sources.lock();
             add(&mut sources);
             std::mem::replace(&mut sources.are_watched, true)
         };
@@ -140,7 +131,7 @@ impl Qos {
 
     /// Updates the pressure. Returns that of this process's volumes, and whether any source is left.
     fn update(&self, now: Moment) -> (Pressure, bool) {
-        let (mut sources, mut own) = (lock(&self.sources), Pressure::NONE);
+        let (mut sources, mut own) = (self.sources.lock(), Pressure::NONE);
         sources.volumes.retain(|volume| {
             let pressure = volume.upgrade().and_then(|volume| volume.demand(now));
             pressure.inspect(|pressure| own = own.max(*pressure)).is_some()
@@ -162,25 +153,22 @@ pub struct VolumeQos {
     /// Whether it is among the sources. Changes under the lock of `admission`.
     is_source: AtomicBool,
     answered: Notify,
+    /// The sum of the times for which its requests were throttled.
     throttled_micros: AtomicU64,
     /// The part of that for the ceiling of tenants.
     isolated_micros: AtomicU64,
 }
 
 impl VolumeQos {
-    /// Sets its reservation.
-    pub fn reserve(&self, reservation: Option<Reservation>) {
-        lock(&self.admission).reserve(self.qos.env.now(), reservation);
-    }
-
-    /// Takes the tenant and the pool of a volume from the metadata.
+    /// Takes the reservation, the tenant and the pool of a volume from the metadata.
     pub(crate) fn follow_volume(&self, view: &MetaState, volume: VolumeId) {
-        *lock(&self.member) = self.qos.isolation.member(view, volume).map(Arc::new);
+        self.admission.lock().reserve(self.qos.env.now(), Reservation::of(view, volume));
+        *self.member.lock() = self.qos.isolation.member(view, volume).map(Arc::new);
     }
 
     /// The same for one of its snapshots, until it has an owner. Its latency does not count, because it may read from a cold tier.
     pub(crate) fn follow_snapshot(&self, view: impl FnOnce() -> Arc<MetaState>, volume: VolumeId) {
-        let mut member = lock(&self.member);
+        let mut member = self.member.lock();
         if member.is_none() {
             *member = self.qos.isolation.member(&view(), volume).map(|it| Arc::new(it.unprotected()));
         }
@@ -189,12 +177,7 @@ impl VolumeQos {
     /// Whether it recently got less than its reservation, although all other volumes were throttled.
     pub fn is_missed(&self) -> bool {
         let now = self.qos.env.now();
-        lock(&self.admission).account(now).is_some_and(|account| account.is_missed(now))
-    }
-
-    /// The sum of the times for which its requests were throttled.
-    pub fn throttled_micros(&self) -> u64 {
-        self.throttled_micros.load(Ordering::Relaxed)
+        self.admission.lock().account(now).is_some_and(|account| account.is_missed(now))
     }
 
     /// Waits until a request may begin; `None` if it may begin now.
@@ -202,24 +185,20 @@ impl VolumeQos {
     pub fn admit(self: &Arc<Self>, bytes: u64) -> Option<BoxFuture<'static, ()>> {
         let Some(ceiling) = self.qos.isolation.ceiling() else { return self.admit_under_pressure(bytes) };
         let now = self.qos.env.now();
-        if lock(&self.admission).take_reserved(now, bytes) {
+        if self.admission.lock().take_reserved(now, bytes) {
             return None;
         }
-        let delay = lock(&self.member).as_ref().and_then(|member| member.delay(now, ceiling, units(bytes)));
+        let delay = self.member.lock().as_ref().and_then(|member| member.delay(now, ceiling, units(bytes)));
         let Some(delay) = delay else { return self.admit_under_pressure(bytes) };
         let volume = Arc::clone(self);
         Some(Box::pin(async move {
             volume.qos.env.sleep(delay).await;
-            volume.count_throttled(delay);
+            volume.throttled_micros.fetch_add(delay.as_micros() as u64, Ordering::Relaxed);
             volume.isolated_micros.fetch_add(delay.as_micros() as u64, Ordering::Relaxed);
             if let Some(admitted) = volume.admit_under_pressure(bytes) {
                 admitted.await;
             }
         }))
-    }
-
-    fn count_throttled(&self, time: Duration) {
-        self.throttled_micros.fetch_add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     fn admit_under_pressure(self: &Arc<Self>, bytes: u64) -> Option<BoxFuture<'static, ()>> {
@@ -234,13 +213,13 @@ impl VolumeQos {
                 // The pressure may fall meanwhile.
                 let _ = env.timeout(wait.min(UPDATE_EVERY), answered).await;
             }
-            volume.count_throttled(env.now().since(since));
+            volume.throttled_micros.fetch_add(env.now().since(since).as_micros() as u64, Ordering::Relaxed);
         }))
     }
 
     fn wait(&self, bytes: u64) -> Option<Duration> {
         let pressure = Some(self.qos.pressure()).filter(|pressure| *pressure != Pressure::NONE)?;
-        lock(&self.admission).wait(self.qos.env.now(), pressure, bytes)
+        self.admission.lock().wait(self.qos.env.now(), pressure, bytes)
     }
 
     /// Counts a read or write as in flight, until the result is dropped.
@@ -248,19 +227,19 @@ impl VolumeQos {
     pub fn begin(self: &Arc<Self>, bytes: u64) -> InFlight {
         let began = self.qos.env.now();
         let is_new_source = {
-            let mut admission = lock(&self.admission);
+            let mut admission = self.admission.lock();
             admission.begin(began, bytes) && !self.is_source.swap(true, Ordering::Relaxed)
         };
         if is_new_source {
             self.qos.add_source(|sources| sources.volumes.push(Arc::downgrade(self)));
         }
-        let isolated = lock(&self.member).as_ref().map(|member| member.begin(began, units(bytes)));
+        let isolated = self.member.lock().as_ref().map(|member| member.begin(began, units(bytes)));
         InFlight { volume: Arc::clone(self), bytes, began, isolated }
     }
 
     /// The pressure that it exerts; `None` if it ceases to be a source until its next request.
     fn demand(&self, now: Moment) -> Option<Pressure> {
-        let mut admission = lock(&self.admission);
+        let mut admission = self.admission.lock();
         let is_busy = admission.is_busy();
         let pressure = admission.account(now).map(|account| account.pressure());
         let pressure = pressure.filter(|pressure| is_busy || *pressure != Pressure::NONE);
@@ -285,8 +264,8 @@ impl InFlight {
 
     /// It puts no load on the hosts, so it no longer counts for its tenant.
     pub(crate) fn leave_isolation(&mut self) {
-        self.ignore_latency();
-        if let Some(request) = self.isolated.take() {
+        if let Some(mut request) = self.isolated.take() {
+            request.ignore_latency();
             request.end(self.volume.qos.env.now(), self.began);
         }
     }
@@ -296,7 +275,7 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         let VolumeQos { qos, admission, answered, .. } = &*self.volume;
         let (pressure, now) = (qos.pressure(), qos.env.now());
-        lock(admission).end(now, pressure, self.bytes, self.began);
+        admission.lock().end(now, pressure, self.bytes, self.began);
         if let Some(request) = self.isolated.take() {
             request.end(now, self.began);
         }

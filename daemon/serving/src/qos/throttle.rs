@@ -1,8 +1,6 @@
 //! The IOPS and bandwidth limits of a volume, for all of its clients together (docs/design/scheduling.md#policies-and-rate-limits).
 
-use crate::lock;
 use raft_meta::{Term, Terms};
-use std::sync::Mutex;
 use std::time::Duration;
 use xsan_env::Moment;
 
@@ -27,23 +25,23 @@ impl Rates {
     }
 }
 
-/// When the next request is due if the volume runs exactly at its limits.
+/// The rate limiter of one volume: when its next request is due if it runs exactly at its limits.
 #[derive(Debug, Default)]
-struct Due {
+pub(crate) struct Throttle {
     rates: Rates,
     request: Moment,
     byte: Moment,
 }
 
-impl Due {
+impl Throttle {
     /// Accounts for a request of `bytes`, and returns when it may begin.
-    fn take(&mut self, now: Moment, rates: Rates, bytes: u64) -> Moment {
+    pub fn take(&mut self, now: Moment, rates: Rates, bytes: u64) -> Moment {
         if self.rates != rates {
             *self = Self { rates, request: now, byte: now };
         }
         let of_requests = pass(&mut self.request, now, rates.requests, 1);
         let of_bytes = pass(&mut self.byte, now, rates.bytes, bytes);
-        Moment(of_requests.max(of_bytes).0.saturating_sub(nanos(rates.burst)))
+        Moment(of_requests.max(of_bytes).0.saturating_sub(u64::try_from(rates.burst.as_nanos()).unwrap_or(u64::MAX)))
     }
 }
 
@@ -54,21 +52,6 @@ fn pass(due: &mut Moment, now: Moment, a_second: Option<u64>, count: u64) -> Mom
     let cost = u128::from(count) * 1_000_000_000 / u128::from(a_second);
     *due = was.after(Duration::from_nanos(u64::try_from(cost).unwrap_or(u64::MAX)));
     was
-}
-
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
-}
-
-/// The rate limiter of one volume.
-#[derive(Debug, Default)]
-pub struct Throttle(Mutex<Due>);
-
-impl Throttle {
-    /// Accounts for a request of `bytes`, and returns when it may begin.
-    pub(crate) fn schedule(&self, now: Moment, rates: Rates, bytes: u64) -> Moment {
-        lock(&self.0).take(now, rates, bytes)
-    }
 }
 
 #[cfg(test)]
@@ -82,7 +65,7 @@ mod tests {
     }
 
     /// Requests that begin within so many nanoseconds, from a client that always has one.
-    fn begun(due: &mut Due, rates: Rates, bytes: u64, from: u64, until: u64) -> u64 {
+    fn begun(due: &mut Throttle, rates: Rates, bytes: u64, from: u64, until: u64) -> u64 {
         let (mut now, mut count) = (Moment(from), 0);
         loop {
             now = due.take(now, rates, bytes).max(now);
@@ -100,7 +83,7 @@ mod tests {
             (vec![(Term::MaxBandwidth, 4096 * 5000)], 4096, 5000),
             (vec![(Term::MaxIops, 1000), (Term::MaxBandwidth, 4096 * 200)], 4096, 200),
         ] {
-            let (rates, mut due) = (rates(&terms), Due::default());
+            let (rates, mut due) = (rates(&terms), Throttle::default());
             for from in [0, 10 * SECOND, 12 * SECOND] {
                 let count = begun(&mut due, rates, bytes, from, from + 2 * SECOND);
                 let allowed = 2 * a_second..=2 * a_second * 102 / 100 + 1;
@@ -111,7 +94,7 @@ mod tests {
 
     #[test]
     fn what_a_resting_volume_saves_up_is_its_burst_and_no_more() {
-        let (rates, mut due) = (rates(&[(Term::MaxIops, 100), (Term::Burst, 10)]), Due::default());
+        let (rates, mut due) = (rates(&[(Term::MaxIops, 100), (Term::Burst, 10)]), Throttle::default());
         assert_eq!(begun(&mut due, rates, 4096, 3600 * SECOND, 3600 * SECOND + 1), 1001);
         let later = begun(&mut due, rates, 4096, 3605 * SECOND, 3605 * SECOND + 1);
         assert!((498..=500).contains(&later), "half of it is back, not {later}");
@@ -119,7 +102,7 @@ mod tests {
 
     #[test]
     fn other_limits_do_not_wait_for_what_was_done_under_the_old_ones() {
-        let mut due = Due::default();
+        let mut due = Throttle::default();
         let slow = rates(&[(Term::MaxBandwidth, 1 << 20)]);
         due.take(Moment(SECOND), slow, 32 << 20);
         assert!(due.take(Moment(SECOND), slow, 4096).0 > 30 * SECOND);

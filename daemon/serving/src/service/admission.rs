@@ -1,13 +1,11 @@
 //! Decides about each client before it opens a volume: it may be fenced, or another node may have its guest.
 
-use crate::attachments::{Attachments, Usage, process_of};
-use crate::export::snapshot::snapshot_info;
-use crate::export::{snapshot_of_key, volume_info, volume_of_key};
+use crate::attachments::{Attachments, process_of};
+use crate::export::{export_info, parse_key};
 use crate::fenced::FencedExport;
 use crate::ownership::Ownership;
 use crate::protocol::{Clients, ClientsAction};
 use crate::standby::Standby;
-use raft_meta::PinId;
 use raft_meta::fences::{client_name, is_lasting};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -17,9 +15,8 @@ use xsan_api::{ClientState, DisconnectedClient, FencedClients, command};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::disconnected_client;
 use xsan_env::runtime::BoxFuture;
-use xsan_gateway::observer::{Connection, Observer, Opened};
-use xsan_gateway::{OpenError, Peer};
-use xsan_types::VolumeId;
+use xsan_gateway::observer::{Connection, Observer, Requester};
+use xsan_gateway::{OpenError, Opened, Peer};
 
 /// How long a client waits for another node to confirm its guest. This delays a failover.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
@@ -27,6 +24,7 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
 const CONFIRM_EVERY: Duration = Duration::from_secs(2);
 
 /// Observes the gateway. The references are weak because `Ownership` holds the gateway.
+#[derive(Clone)]
 pub(super) struct Admission {
     pub attachments: Arc<Attachments>,
     pub ownership: Weak<Ownership>,
@@ -34,7 +32,7 @@ pub(super) struct Admission {
 }
 
 impl Admission {
-    /// The disconnected clients that other nodes confirm to be running, unless this client may open the volume regardless.
+    /// The disconnected clients that other nodes confirm to be running, unless there is none or this client may open the volume regardless.
     async fn running_elsewhere(&self, name: &str, peer: &str) -> Option<Vec<DisconnectedClient>> {
         let (ownership, standby) = (self.ownership.upgrade()?, self.standby.upgrade()?);
         let (member, view) = (&ownership.member, ownership.member.view());
@@ -62,25 +60,22 @@ impl Admission {
         let disconnected = responses.into_iter().flatten().flat_map(|known| known.disconnected);
         let id = |(client, attachment)| disconnected_client(&view, client, attachment, ClientState::Unknown).id;
         let readers: BTreeSet<String> = readers.into_iter().map(id).collect();
-        Some(
-            disconnected
-                .filter(|client| client.state == ClientState::Running && !readers.contains(&client.id))
-                .collect(),
-        )
+        let is_guest =
+            |client: &DisconnectedClient| client.state == ClientState::Running && !readers.contains(&client.id);
+        Some(Vec::from_iter(disconnected.filter(is_guest))).filter(|guests| !guests.is_empty())
     }
 
     /// Keeps a refusal in health while the disconnected client keeps the volume, because nobody can use it until then.
-    fn follow_refusal(self: &Arc<Self>, name: String, peer: String) {
+    fn follow_refusal(&self, name: String, peer: String) {
         let Some((ownership, held)) = self.ownership.upgrade().zip(self.attachments.hold_refusal(&name)) else {
             return;
         };
-        let (env, this) = (ownership.member.env.clone(), Arc::downgrade(self));
+        let (env, this) = (ownership.member.env.clone(), self.clone());
         drop(env.clone().spawn("refusal", async move {
             let _held = held;
             loop {
                 env.sleep(CONFIRM_EVERY).await;
-                let Some(this) = this.upgrade() else { return };
-                if this.running_elsewhere(&name, &peer).await.is_none_or(|running| running.is_empty()) {
+                if this.running_elsewhere(&name, &peer).await.is_none() {
                     return;
                 }
             }
@@ -106,22 +101,23 @@ impl Admission {
     }
 
     /// See [`Observer::fence`].
-    async fn answer_if_fenced(&self, name: &str, peer: &Peer, may_write: bool, is_device: bool) -> Option<Opened> {
+    async fn answer_if_fenced(&self, name: &str, requester: &Requester) -> Option<Opened> {
         let (member, name) = (self.ownership.upgrade()?.member.clone(), crate::incomplete::without_token(name));
-        self.attachments.fenced(name, &peer.address, may_write, is_device)?;
+        self.attachments.fenced(name, requester)?;
         // It may just have closed the volume here, or have been unfenced at another host.
         self.attachments.lift_needless().await;
         member.env.timeout(CONFIRM_WITHIN, member.newest_view()).await;
-        let ((volume, client), fence) = self.attachments.fenced(name, &peer.address, may_write, is_device)?;
+        let ((volume, client), fence) = self.attachments.fenced(name, requester)?;
         let (view, is_snapshot) = (member.view(), client.snapshot().is_some());
+        let Requester { peer, is_device, .. } = requester;
         let was_its_volume = !view.is_fenced_from_name(volume, &client);
         tracing::warn!(volume = name, peer = peer.address, "a fenced client gets no access to the volume");
-        let presence = self.attachments.note_return((volume, client), &peer.address, is_device).await;
+        let presence = self.attachments.note_return((volume, client), requester).await;
         let refusal = match is_lasting(&fence) {
             // It may be a new guest or the destination of a migration, which must fail before it runs.
             true => {
                 let unfence = command!("volume unfence {} --client {}", view.volume(volume)?.name, client_name(&fence));
-                let why = if is_device {
+                let why = if *is_device {
                     FencedClients::REFUSAL
                 } else if is_snapshot {
                     "a client from here has lost an earlier snapshot of this name, and is fenced"
@@ -130,93 +126,52 @@ impl Admission {
                 };
                 format!("{why}; once the old guest or device has stopped, run `{unfence}`")
             }
-            false if is_device => FencedClients::REFUSAL.to_owned(),
+            false if *is_device => FencedClients::REFUSAL.to_owned(),
             // QEMU takes a refusal for an outage, and could not even quit.
             false => {
-                let info =
-                    volume_info(&view, name, peer.transport).or_else(|| snapshot_info(&view, name, peer.transport))?;
+                let info = export_info(&view, name, peer.transport)?;
                 return Some(Ok(Arc::new(FencedExport { member, volume, info, was_its_volume, _presence: presence })));
             }
         };
         Some(Err(OpenError::Unavailable(refusal)))
     }
-
-    fn admit_client(&self, key: &str, peer: &Peer, may_write: bool) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        let Some((volume, root)) = snapshot_of_key(key) else {
-            return self.admit(volume_of_key(key), peer, Usage::Volume { may_write });
-        };
-        Box::pin(Arc::clone(&self.attachments).admit_to_snapshot(PinId { volume, root }, peer.address.clone()))
-    }
-
-    fn admit(
-        &self,
-        volume: Option<VolumeId>,
-        peer: &Peer,
-        usage: Usage,
-    ) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        let is_migrating = volume.zip(self.standby.upgrade()).is_some_and(|(id, standby)| standby.is_granted(id));
-        Box::pin(Arc::clone(&self.attachments).admit(volume, peer.address.clone(), is_migrating, usage))
-    }
 }
 
 impl Observer for Admission {
-    fn fence(
-        self: Arc<Self>,
-        name: &str,
-        peer: &Peer,
-        may_write: bool,
-        is_device: bool,
-    ) -> BoxFuture<'static, Option<Opened>> {
-        let (name, peer) = (name.to_owned(), peer.clone());
-        Box::pin(async move { self.answer_if_fenced(&name, &peer, may_write, is_device).await })
+    fn fence<'a>(&'a self, name: &'a str, requester: &'a Requester) -> BoxFuture<'a, Option<Opened>> {
+        Box::pin(self.answer_if_fenced(name, requester))
     }
 
-    fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>> {
-        let (name, peer) = (name.to_owned(), peer.address.clone());
+    fn refusal<'a>(&'a self, name: &'a str, Peer { address: peer, .. }: &'a Peer) -> BoxFuture<'a, Option<String>> {
         Box::pin(async move {
-            if let Some((owner, destination)) = self.migration(&name).await {
+            if let Some((owner, destination)) = self.migration(name).await {
                 return Some(format!("volume {name:?} is served by {owner}, and its guest migrates to {destination}"));
             }
-            let running = self.running_elsewhere(&name, &peer).await.filter(|running| !running.is_empty())?;
-            let (message, advice) = (DisconnectedClient::refusal(&name, &running), DisconnectedClient::advice(&name));
+            let running = self.running_elsewhere(name, peer).await?;
+            let (message, advice) = (DisconnectedClient::refusal(name, &running), DisconnectedClient::advice(name));
             tracing::warn!(volume = name, peer, message, "refused a client");
-            self.attachments.refuse(&name, &peer).await;
-            self.follow_refusal(name, peer);
+            self.attachments.refuse(name, peer).await;
+            self.follow_refusal(name.to_owned(), peer.clone());
             Some(format!("{message}; {advice}"))
         })
     }
 
-    fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        self.admit_client(key, peer, true)
+    fn connect(&self, key: &str, requester: Requester) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        let export = parse_key(key);
+        let is_migrating = export.zip(self.standby.upgrade()).is_some_and(|((id, _), standby)| standby.is_granted(id));
+        Box::pin(Arc::clone(&self.attachments).admit(export, requester, is_migrating))
     }
 
-    fn connect_read_only(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        self.admit_client(key, peer, false)
-    }
-
-    fn connect_device(
-        self: Arc<Self>,
-        key: &str,
-        peer: &Peer,
-        may_write: bool,
-    ) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        match snapshot_of_key(key) {
-            Some((volume, root)) => self.admit(Some(volume), peer, Usage::MappedSnapshot { root }),
-            None => self.admit(volume_of_key(key), peer, Usage::MappedVolume { may_write }),
-        }
-    }
-
-    fn refused(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, ()> {
-        let (name, peer) = (name.to_owned(), peer.address.clone());
+    fn refused<'a>(&'a self, name: &'a str, Peer { address: peer, .. }: &'a Peer) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let other_owner = self.ownership.upgrade().and_then(|ownership| {
                 let view = ownership.member.view();
                 // An import is not a rival, and must not be disconnected.
-                let volume = view.volume_named(&name).filter(|volume| view.incomplete(volume.id).is_none())?;
+                let volume = view.volume_named(name).filter(|volume| view.incomplete(volume.id).is_none())?;
                 ownership.other_owner(&view, volume.id)
             });
             if other_owner.is_some() {
-                self.attachments.refuse(&name, &peer).await;
+                self.attachments.refuse(name, peer).await;
             }
         })
     }

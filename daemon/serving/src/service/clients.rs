@@ -5,9 +5,9 @@ use crate::attachments::RECORD_FOR;
 use crate::export::export_key;
 use crate::guard::Guard;
 use crate::ownership::{DOWN_RESPOND_WITHIN, Demand, POLL_EVERY};
-use crate::protocol::{Clients, ClientsAction, KnownClients, RESPOND_WITHIN, Responses};
+use crate::protocol::{Clients, ClientsAction, KnownClients};
 use crate::routine;
-use raft_meta::{ClientId, MetaError, Node, NodeState};
+use raft_meta::{ClientId, MetaError, MetaState, Node, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{DisconnectedClient, command};
@@ -17,29 +17,54 @@ use xsan_cluster::maps::answers;
 use xsan_cluster::report::unreported_clients;
 use xsan_types::{ErrorKind, NodeId, VolumeId};
 
+/// How long a host may take to respond to [`Clients`].
+const RESPOND_WITHIN: Duration = Duration::from_secs(3);
 /// For how long a failed request to a node that is up is repeated.
 const RETRY_FOR: Duration = Duration::from_secs(1);
 /// How long a release waits for the metadata.
 const RELEASE_FOR: Duration = Duration::from_secs(10);
+
+/// The responses of all hosts to [`Clients`].
+pub(super) struct Responses {
+    pub known: KnownClients,
+    /// The nodes that have responded, including this one.
+    pub responded: BTreeSet<NodeId>,
+    /// The recorded clients of the hosts that did not respond.
+    pub unreported: Vec<(ClientId, DisconnectedClient)>,
+}
+
+impl Responses {
+    /// The clients that have no connection, or whose host did not respond.
+    pub fn disconnected(&self) -> impl Iterator<Item = &DisconnectedClient> {
+        self.known.disconnected.iter().chain(self.unreported.iter().map(|(_, client)| client))
+    }
+
+    fn refuse_disconnected(&self, view: &MetaState, volume: &raft_meta::Volume) -> Result<(), ClusterError> {
+        let devices = xsan_cluster::mapped::devices(view, volume.id);
+        let clients =
+            Vec::from_iter(self.disconnected().filter(|client| !client.has_snapshot_among(&devices)).cloned());
+        clients.is_empty().ok_or_else(|| ClusterError::Disconnected { name: volume.name.to_string(), clients })
+    }
+}
 
 impl Serving {
     /// Handles [`Clients`]. Returns `None` without a quorum, because this node may not know all its clients then.
     pub(super) async fn clients_here(&self, Clients { volume, action }: Clients) -> Option<KnownClients> {
         let (attachments, member) = (&self.attachments, self.member());
         member.env.timeout(2 * RECORD_FOR, member.newest_view()).await?.ok()?;
-        match (&action, self.ownership.gateway.get()) {
-            (ClientsAction::Probe, Some(gateway)) => gateway.probe_writers(&export_key(volume)),
-            (ClientsAction::Expel, Some(gateway)) => {
+        match (&action, self.ownership.sessions()) {
+            (ClientsAction::Probe, Some(sessions)) => sessions.probe_writers(&export_key(volume)),
+            (ClientsAction::Expel, Some(sessions)) => {
                 attachments.condemn_overtaken(volume);
                 // A lift that came later would undo the fence that the command is about to confirm.
                 attachments.lift_needless().await;
-                member.env.timeout(RESPOND_WITHIN, gateway.disconnect_fenced(&export_key(volume))).await?;
+                member.env.timeout(RESPOND_WITHIN, sessions.disconnect_fenced(&export_key(volume))).await?;
                 member.env.timeout(RESPOND_WITHIN, attachments.record(false)).await?.ok()?;
             }
             _ => {}
         }
         // In this order, a connection that is interrupted meanwhile is counted twice instead of never.
-        let connected = self.clients(volume).max(attachments.connections(volume));
+        let connected = self.ownership.clients(volume).len().max(attachments.connections(volume));
         let mut disconnected = attachments.disconnected(volume);
         if connected == 0 && matches!(action, ClientsAction::Record) {
             // The record of a client that has left would stop the command, or admit that client again.
@@ -113,7 +138,11 @@ impl Serving {
         let guard = Guard::of(&self.member().view(), volume.id);
         let responses = self.ask_all(volume.id, ClientsAction::Record).await?;
         // This includes the removals with which the nodes have responded.
-        responses.refuse_clients(&*self.member().newest_view().await?, volume, in_use)?;
+        let view = self.member().newest_view().await?;
+        if responses.known.connected > 0 {
+            return Err(in_use(responses.known.connected));
+        }
+        responses.refuse_disconnected(&view, volume)?;
         self.run_guarded(guard.unused(), command).await
     }
 
@@ -170,12 +199,12 @@ impl Serving {
         if snapshot_device(&member.view(), volume.id, name).is_none() {
             return Ok(());
         }
-        let Responses { known, unreported, .. } = self.ask_all(volume.id, ClientsAction::Record).await?;
+        let responses = self.ask_all(volume.id, ClientsAction::Record).await?;
         let Some(device) = snapshot_device(&*member.newest_view().await?, volume.id, name) else { return Ok(()) };
         let message =
             format!("snapshot {} is mapped on {}", device.name, device.host.as_deref().unwrap_or("this host"));
         let mut next_step = format!("run `{}` there", command!("volume unmap {}", device.name));
-        if known.disconnected.iter().chain(unreported.iter().map(|it| &it.1)).any(|client| client.id == device.client) {
+        if responses.disconnected().any(|client| client.id == device.client) {
             next_step += &format!(
                 "; if the device or its host is gone, run `{}`",
                 command!("volume release {} --client {}", volume.name, device.client)

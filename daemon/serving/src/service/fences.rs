@@ -1,8 +1,9 @@
 //! The commands that fence and unfence clients (docs/design/ownership.md#fencing).
 
 use super::Serving;
+use super::clients::Responses;
 use crate::attachments::cluster_address;
-use crate::protocol::{ClientsAction, Responses};
+use crate::protocol::ClientsAction;
 use raft_meta::fences::{ADDRESS_PREFIX, client_name};
 use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::{ATTACHMENTS_MAX, Attachment, ClientId, MetaState, NEW_VOLUME};
@@ -191,9 +192,8 @@ impl Serving {
             return Ok(());
         }
         let has_clients = |node| clients.iter().any(|(client, _)| client.node == Some(node));
-        let Responses { known, unreported, .. } = self.ask(volume, ClientsAction::List, has_clients).await?;
-        let disconnected = || known.disconnected.iter().chain(unreported.iter().map(|(_, shown)| shown));
-        clients.retain(|(_, shown)| disconnected().any(|it| it.id == shown.id));
+        let responses = self.ask(volume, ClientsAction::List, has_clients).await?;
+        clients.retain(|(_, shown)| responses.disconnected().any(|it| it.id == shown.id));
         self.record_fences(volume, clients.iter().map(|(client, _)| client.fence()).collect()).await
     }
 

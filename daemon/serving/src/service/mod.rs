@@ -9,7 +9,7 @@ mod resize;
 use crate::addresses::{self, AddressSettings, ServiceAddresses};
 use crate::attachments::{Attachments, RECORD_FOR};
 use crate::export::snapshot::{parts_of, snapshot_info};
-use crate::export::{VolumeExport, blocked_writers, volume_info};
+use crate::export::{self, VolumeExport, export_info, volume_info};
 use crate::group_snapshot::{GroupQueues, PausedVolumes};
 use crate::incomplete::Writers;
 use crate::ownership::{Demand, NEWEST_FOR, Ownership};
@@ -18,18 +18,18 @@ use crate::read_only::ReadOnlyExport;
 use crate::snapshots;
 use crate::sources::Sources;
 use crate::standby::Standby;
-use crate::volumes::{Attached, VolumeManager};
+use crate::volumes::{Attached, Daemon, VolumeManager};
 use raft_meta::MetaState;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use xsan_cluster::announce::Announcer;
-use xsan_cluster::report::{NodeReport, ReportVersion, VersionCounter};
+use xsan_cluster::report::{KeptOut, NodeReport, ReportVersion, VersionCounter};
 use xsan_cluster::rpc::Operation;
 use xsan_cluster::{ClusterError, Member};
+use xsan_env::Mutex;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
-
 use xsan_gateway::server::Server;
-use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};
+use xsan_gateway::{ClientInfo, Export, ExportInfo, Exports, OpenError, Opened, Transport};
 use xsan_keys::Keyring;
 use xsan_types::{ErrorKind, VolumeId};
 
@@ -65,12 +65,13 @@ impl Serving {
         volumes.qos().publish_with(move |pressure| others.broadcast(Operation::Pressure, &pressure));
         let others = member.clone();
         volumes.qos().isolation.publish_with(move |ceiling| others.broadcast(Operation::Ceiling, &ceiling));
-        let keys = Keyring::new(member);
-        volumes.set_keyring(&keys);
-        volumes.set_node(member.own());
-        let sources = Sources::new(member);
-        let connected = Arc::clone(&sources);
-        volumes.on_attach(Box::new(move |attached| connected.connect(attached)));
+        let (keys, sources) = (Keyring::new(member), Sources::new(member));
+        let (keyring, connected) = (Arc::clone(&keys), Arc::clone(&sources));
+        volumes.set_daemon(Daemon {
+            node: member.own(),
+            keyring,
+            on_attach: Box::new(move |it| connected.connect(it)),
+        });
         let attachments = Attachments::new(member);
         let ownership = Arc::new(Ownership::new(member.clone(), volumes, Arc::clone(&attachments)));
         Arc::new(Self {
@@ -93,16 +94,14 @@ impl Serving {
     /// Starts the background tasks, which run until they are aborted.
     #[must_use]
     pub fn start(&self) -> Vec<TaskHandle> {
-        let Member { env, consensus, .. } = self.member();
-        let (member, volumes) = (self.member().clone(), self.volumes().clone());
-        let clock = snapshots::Clock::Cluster(member.clone());
-        let schedules = snapshots::follow_with(env.clone(), clock, volumes, Arc::clone(consensus));
+        let (env, member) = (&self.member().env, self.member().clone());
+        let schedules = snapshots::follow(self.volumes().clone(), Some(member.clone()));
         let snapshots = async move {
             futures::future::join(schedules, member.keep_timers()).await;
         };
         let (announcer, member) = (Arc::clone(&self.announcer), self.member().clone());
         vec![
-            env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(consensus))),
+            env.spawn("pools", pools::follow(Arc::clone(&self.pools))),
             env.spawn("attachments", Arc::clone(&self.attachments).maintain()),
             env.spawn("keys", Arc::clone(&self.keys).follow()),
             env.spawn("sources", Arc::clone(&self.sources).close_unneeded()),
@@ -155,12 +154,7 @@ impl Serving {
             standby: Arc::downgrade(&self.standby),
         }));
         let _ = self.ownership.gateway.set(gateway);
-        self.addresses.reconcile_soon();
-    }
-
-    /// The number of clients that are connected to a volume here.
-    pub fn clients(&self, volume: VolumeId) -> usize {
-        self.ownership.clients(volume)
+        self.ownership.changed.notify_one();
     }
 
     /// Reports the writer of an incomplete volume as running while its `process` is, or for a few seconds if that is not known.
@@ -168,46 +162,41 @@ impl Serving {
         self.writers.expect(token, process, self.member().env.now());
     }
 
-    fn running_writers(&self) -> std::collections::BTreeSet<u64> {
-        self.writers.running(&self.member().view(), self.member().env.now())
-    }
-
     /// Stops serving the volumes that have a newer owner in `view`, or were deleted.
     pub fn fence(&self, view: &MetaState) {
         self.ownership.fence(view);
     }
 
-    /// As [`Serving::add_to`], but only what the status of these volumes needs. `None` selects everything.
+    /// Adds the volumes, buckets and service addresses of this process to its report, or only what the status of some volumes needs.
     pub fn add_selected_to(&self, report: &mut NodeReport, volumes: Option<&[VolumeId]>) {
-        let Some(volumes) = volumes else { return self.add_to(report) };
-        report.writers = self.running_writers();
-        report.write_conflicts = self.attachments.write_conflicts();
-        let in_transit = self.ownership.in_transit();
-        report.locked_out = self.attachments.locked_out();
-        report.readers = self.attachments.readers();
-        for &id in volumes {
-            self.volumes().report_one(report, id, self.clients(id));
+        let clients = |id| self.ownership.clients(id);
+        if volumes.is_none() {
+            report.add_volumes(self.volumes(), |id| clients(id).len());
+            report.disconnected = self.attachments.all_disconnected();
+            report.taking.extend(self.ownership.phases.volumes());
+            report.tiers = self.pools.tier_reports();
+            let kept_out = |volume| {
+                let blocked =
+                    move |it: ClientInfo| Some(KeptOut { volume, client: it.peer.address, writer: it.kept_out_by? });
+                clients(volume).into_iter().filter_map(blocked)
+            };
+            report.kept_out = self.volumes().statuses().into_keys().flat_map(kept_out).collect();
+            report.addresses = self.addresses.reports();
+        } else {
+            report.take_overs_waiting = self.volumes().take_overs_waiting();
+        }
+        for &id in volumes.unwrap_or_default() {
+            self.volumes().report_one(report, id, clients(id).len());
             let disconnected = self.attachments.disconnected(id).into_iter().map(|(_, shown)| shown);
             report.disconnected.insert(id, disconnected.collect());
-            report.taking.extend(in_transit.get(&id));
+            report.taking.extend(self.ownership.phases.of(id).map(|_| id));
             report.addresses.extend(self.addresses.report_of(id).map(|address| (id, address)));
         }
-        report.take_overs_waiting = self.volumes().take_overs_waiting();
-    }
-
-    /// Adds the volumes, buckets and service addresses of this process to its report.
-    pub fn add_to(&self, report: &mut NodeReport) {
-        report.add_volumes(self.volumes(), |volume| self.clients(volume));
-        report.disconnected = self.attachments.all_disconnected();
-        report.writers = self.running_writers();
+        report.writers = self.writers.running(&self.member().view(), self.member().env.now());
+        // These follow the disconnected clients, whose listing releases the processes that have exited.
         report.write_conflicts = self.attachments.write_conflicts();
         report.locked_out = self.attachments.locked_out();
         report.readers = self.attachments.readers();
-        report.taking.extend(self.ownership.in_transit());
-        report.tiers = self.pools.tier_reports();
-        report.kept_out =
-            self.ownership.gateway.get().map_or_else(Vec::new, |gateway| blocked_writers(gateway, self.volumes()));
-        report.addresses = self.addresses.reports();
     }
 
     /// Called for each heartbeat, with the report of this host's storage. Announces changes of its devices, and returns the version
@@ -218,9 +207,9 @@ impl Serving {
             self.pools.poll_soon();
         }
         let is_active = self.volumes().take_activity()
-            || !self.ownership.in_transit().is_empty()
+            || !self.ownership.phases.volumes().is_empty()
             || self.attachments.has_problems();
-        crate::lock(&self.report_version).update(storage, is_active)
+        self.report_version.lock().update(storage, is_active)
     }
 
     /// Hands all volumes over, and saves the findings.
@@ -234,32 +223,25 @@ impl Serving {
 /// All volumes and snapshots of the cluster, as the clients of this host see them.
 impl Exports for Serving {
     fn list(&self) -> BoxFuture<'static, Vec<(String, String)>> {
-        self.volumes().list()
+        Box::pin(std::future::ready(export::list(&self.member().view())))
     }
 
     fn info(&self, name: &str, transport: Transport) -> BoxFuture<'static, Option<ExportInfo>> {
         let (member, name) = (self.member().clone(), crate::incomplete::without_token(name).to_owned());
         Box::pin(async move {
-            let info = |view: &MetaState| {
-                volume_info(view, &name, transport).or_else(|| snapshot_info(view, &name, transport))
-            };
-            if info(&member.view()).is_none() {
+            if export_info(&member.view(), &name, transport).is_none() {
                 // It may have just been created through another host.
                 member.env.timeout(NEWEST_FOR, member.newest_view()).await;
             }
-            info(&member.view())
+            export_info(&member.view(), &name, transport)
         })
     }
 
-    fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+    fn open(&self, name: &str, transport: Transport) -> BoxFuture<'static, Opened> {
         self.open_export(name, transport, Demand::Writer)
     }
 
-    fn open_read_only(
-        &self,
-        name: &str,
-        transport: Transport,
-    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+    fn open_read_only(&self, name: &str, transport: Transport) -> BoxFuture<'static, Opened> {
         self.open_export(name, transport, Demand::Reader)
     }
 }
@@ -277,12 +259,7 @@ fn confirm_opened(view: &MetaState, attached: &Attached, name: &str, demand: Dem
 }
 
 impl Serving {
-    fn open_export(
-        &self,
-        name: &str,
-        transport: Transport,
-        demand: Demand,
-    ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
+    fn open_export(&self, name: &str, transport: Transport, demand: Demand) -> BoxFuture<'static, Opened> {
         let (ownership, standby, name) = (Arc::clone(&self.ownership), Arc::clone(&self.standby), name.to_owned());
         Box::pin(async move {
             let member = &ownership.member;

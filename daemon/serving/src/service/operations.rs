@@ -4,7 +4,7 @@
 use super::Serving;
 use crate::attachments::RECORD_FOR;
 use crate::data_loss::{KnownLoss, find_unreadable};
-use crate::export::{ANSWERED_WITHIN, reconnect_clients};
+use crate::export::export_key;
 use crate::guard::Guard;
 use crate::ownership::Demand;
 use crate::protocol::{
@@ -28,6 +28,8 @@ use xsan_cluster::rpc::{Handlers, Operation, Request};
 use xsan_env::Env;
 use xsan_types::{BLOCK_BYTES, CheckpointRef, ErrorKind, NodeId, VolumeId};
 
+/// How long the requests in flight may take before their clients are made to reconnect.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
 /// How long the owner may take to write the checkpoint that is pinned.
 const PIN_FOR: Duration = Duration::from_secs(120);
 /// How long the owner may take to report the space of snapshots.
@@ -45,14 +47,10 @@ async fn find_here(env: &Env, attached: &Attached, from: u64) -> Option<Result<U
         .filter(|found| found.is_ok() || !attached.volume.status().health.is_final())
 }
 
-#[allow(
-    clippy::missing_errors_doc,
-    reason = "each fails if the volume does not exist, or its owner fails or does not respond"
-)]
 impl Serving {
     /// Registers the handlers for the requests of other hosts.
     pub fn register(self: &Arc<Self>, handlers: &mut Handlers) {
-        handlers.on(self, |this, _, Prepare { volume }| async move { Some(this.prepare_here(volume).await) });
+        handlers.on(self, |this, _, Prepare { volume }| async move { Some(this.ownership.prepare(volume).await) });
         handlers.on(self, |this, from, guarded: Guarded<Release>| async move {
             Some(match this.ownership.check_guarded(guarded.request.volume, &guarded) {
                 Ok(()) => GuardedReply::Executed(this.release_here(guarded.request, Some(from)).await),
@@ -62,9 +60,15 @@ impl Serving {
         handlers.on(self, |this, _, request| async move { Some(this.change_size_here(request).await) });
         handlers.on(self, |this, _, Reconnect { volume }| async move { Some(this.reconnect_here(volume).await) });
         handlers.on(self, |this, _, Serve { volume }| async move { Some(this.addresses.serve(volume).await) });
-        handlers.on(self, |this, _, Pin { volume }| async move { Some(this.pin_here(volume).await) });
+        handlers.on(self, |this, _, Pin { volume }| async move {
+            let Some(attached) = this.ownership.open_for_peer(volume).await else {
+                return Some(Pinned::of(Err(moved())));
+            };
+            Some(Pinned::of(attached.pin().await.map(|pin| pin.segment.number)))
+        });
         handlers.on(self, |this, _, request| async move { this.clients_here(request).await });
-        handlers.on(self, |this, _, step| async move { Some(this.hold_here(step).await) });
+        handlers
+            .on(self, |this, _, step| async move { Some(Pinned::of(this.paused.step(&this.ownership, step).await)) });
         handlers.on(self, |this, _, read: Read| async move { remote::read(this.volumes(), read).await });
         handlers.on(self, |this, _, request| async move { remote::allocation(this.volumes(), request).await });
         handlers.on(self, |this, _, SnapshotSpace { volume }| async move {
@@ -107,16 +111,6 @@ impl Serving {
         handlers.on_message(Operation::Ceiling, move |from, ceiling| isolation.receive(from.node, ceiling));
     }
 
-    async fn call<R: Request>(
-        &self,
-        volume: VolumeId,
-        owner: NodeId,
-        request: R,
-        timeout: Duration,
-    ) -> Result<R::Response, ClusterError> {
-        self.ownership.call_owner(volume, owner, &request, timeout).await.ok_or_else(|| self.member().no_answer(owner))
-    }
-
     /// Serves a volume that has no owner, until a client needs it elsewhere.
     pub(super) async fn open_for_routine(&self, volume: VolumeId) -> Result<Arc<Attached>, ClusterError> {
         routine::open(&self.ownership, volume, Demand::Routine).await
@@ -147,15 +141,10 @@ impl Serving {
         self.standby.withdraw(volume);
     }
 
-    /// Handles [`Prepare`].
-    pub async fn prepare_here(&self, volume: VolumeId) -> Reply {
-        self.ownership.prepare(volume).await
-    }
-
     /// Makes another node that serves a volume write a checkpoint. Returns whether one did.
     pub async fn checkpoint_elsewhere(&self, volume: VolumeId) -> bool {
         let Some(owner) = self.ownership.other_owner(&self.member().view(), volume) else { return false };
-        matches!(self.call(volume, owner, Prepare { volume }, INSPECT_FOR).await, Ok(Reply::Done))
+        matches!(self.ownership.call(volume, owner, &Prepare { volume }, INSPECT_FOR).await, Ok(Reply::Done))
     }
 
     /// Handles [`Release`].
@@ -173,7 +162,8 @@ impl Serving {
         match self.ownership.locate(name).await? {
             (volume, None) => drop(self.reconnect_here(volume).await),
             (volume, Some(owner)) => {
-                if self.call(volume, owner, Reconnect { volume }, 2 * ANSWERED_WITHIN).await? != Reply::Done {
+                if self.ownership.call(volume, owner, &Reconnect { volume }, 2 * ANSWERED_WITHIN).await? != Reply::Done
+                {
                     return Err(self.member().no_answer(owner));
                 }
             }
@@ -202,10 +192,10 @@ impl Serving {
     }
 
     /// Handles [`Reconnect`]. The clients then see every change that preceded the request.
-    pub async fn reconnect_here(&self, volume: VolumeId) -> Reply {
+    async fn reconnect_here(&self, volume: VolumeId) -> Reply {
         let newest = self.member().newest_view().await;
-        if let (Ok(_), Some(gateway)) = (&newest, self.ownership.gateway.get()) {
-            reconnect_clients(gateway, volume).await;
+        if let (Ok(_), Some(sessions)) = (&newest, self.ownership.sessions()) {
+            sessions.reconnect(&export_key(volume), ANSWERED_WITHIN).await;
         }
         newest.into()
     }
@@ -215,7 +205,7 @@ impl Serving {
         let attempt = || async {
             match self.ownership.remote_owner(&*self.member().newest_view().await?, volume) {
                 None => Ok(self.sources.copy(&self.open_for_routine(volume).await?, is_paused).await),
-                Some(owner) => self.call(volume, owner, CopySource { volume, is_paused }, INSPECT_FOR).await,
+                Some(owner) => self.ownership.call(volume, owner, &CopySource { volume, is_paused }, INSPECT_FOR).await,
             }
         };
         follow(&self.member().env, attempt).await
@@ -231,22 +221,15 @@ impl Serving {
     /// Creates a snapshot that has no name yet.
     pub async fn pin(&self, name: &str) -> Result<PinId, ClusterError> {
         self.refuse_sources([name])?;
-        let env = &self.member().env;
         let attempt = || async {
             let (volume, owner) = self.ownership.locate(name).await?;
             let root = match owner {
-                None => self.open_for_routine(volume).await?.pin(env).await?.segment.number,
-                Some(owner) => self.call(volume, owner, Pin { volume }, PIN_FOR).await?.into_result()?,
+                None => self.open_for_routine(volume).await?.pin().await?.segment.number,
+                Some(owner) => self.ownership.call(volume, owner, &Pin { volume }, PIN_FOR).await?.into_result()?,
             };
             Ok(PinId { volume, root })
         };
-        follow(env, attempt).await
-    }
-
-    /// Handles [`Pin`].
-    pub async fn pin_here(&self, volume: VolumeId) -> Pinned {
-        let Some(attached) = self.ownership.open_for_peer(volume).await else { return Pinned::of(Err(moved())) };
-        Pinned::of(attached.pin(&self.member().env).await.map(|pin| pin.segment.number))
+        follow(&self.member().env, attempt).await
     }
 
     /// As [`Serving::pin`], for several volumes at one instant.
@@ -256,21 +239,28 @@ impl Serving {
         follow(&self.member().env, || group_snapshot::coordinate(&self.ownership, names)).await
     }
 
-    /// Handles [`HoldVolume`](crate::protocol::HoldVolume).
-    pub async fn hold_here(&self, step: crate::protocol::HoldVolume) -> Pinned {
-        self.paused.step(&self.ownership, step).await
+    /// Asks a question about a volume, here or at its owner. It fails instead of waiting for offline nodes.
+    async fn inquire<R: Request, F: Future<Output = Result<R::Response, ClusterError>>>(
+        &self,
+        name: &str,
+        timeout: Duration,
+        request: impl FnOnce(VolumeId) -> R,
+        here: impl FnOnce(Arc<Attached>) -> F,
+    ) -> Result<R::Response, ClusterError> {
+        let (volume, owner) = self.ownership.locate(name).await?;
+        let inquiry = async {
+            match owner {
+                Some(owner) => self.ownership.call(volume, owner, &request(volume), timeout).await,
+                None => here(self.open_for_routine(volume).await?).await,
+            }
+        };
+        unless_waiting(&self.ownership, volume, owner, inquiry).await.map_err(|why| unread(name, why))?
     }
 
     /// The bytes that only one snapshot of a volume holds, by the number of that snapshot's root segment.
     pub async fn snapshot_space(&self, name: &str) -> Result<BTreeMap<u64, u64>, ClusterError> {
-        let (volume, owner) = self.ownership.locate(name).await?;
-        let inquiry = async {
-            match owner {
-                Some(owner) => self.call(volume, owner, SnapshotSpace { volume }, SPACE_FOR).await,
-                None => Ok(self.open_for_routine(volume).await?.volume.held().await.alone),
-            }
-        };
-        unless_waiting(&self.ownership, volume, owner, inquiry).await.map_err(|why| unread(name, why))?
+        let here = |attached: Arc<Attached>| async move { Ok(attached.volume.held().await.alone) };
+        self.inquire(name, SPACE_FOR, |volume| SnapshotSpace { volume }, here).await
     }
 
     /// Whether a volume is known to equal one of its snapshots. It creates no checkpoint, so a recent write always counts.
@@ -279,7 +269,9 @@ impl Serving {
             match self.ownership.locate(name).await? {
                 (volume, None) => Ok(self.is_unchanged_here(&*self.open_for_routine(volume).await?, snapshot).await),
                 (volume, Some(owner)) => {
-                    self.call(volume, owner, IsUnchanged { volume, snapshot: snapshot.to_owned() }, INSPECT_FOR).await
+                    self.ownership
+                        .call(volume, owner, &IsUnchanged { volume, snapshot: snapshot.to_owned() }, INSPECT_FOR)
+                        .await
                 }
             }
         };
@@ -315,35 +307,16 @@ impl Serving {
     /// The ranges of a volume that are known to be lost.
     pub async fn lost(&self, name: &str) -> Result<KnownLoss, ClusterError> {
         let env = &self.member().env;
-        let attempt = || async {
-            let (volume, owner) = self.ownership.locate(name).await?;
-            let inquiry = async {
-                match owner {
-                    None => Ok(KnownLoss::of(env, &*self.open_for_routine(volume).await?).await?),
-                    Some(owner) => self.call(volume, owner, Lost { volume }, INSPECT_FOR).await,
-                }
-            };
-            unless_waiting(&self.ownership, volume, owner, inquiry).await.map_err(|why| unread(name, why))?
-        };
-        follow(env, attempt).await
+        let here = |attached: Arc<Attached>| async move { Ok(KnownLoss::of(env, &attached).await?) };
+        follow(env, || self.inquire(name, INSPECT_FOR, |volume| Lost { volume }, here)).await
     }
 
     /// Reads a volume for a short time, starting at byte `from`, and returns the ranges that cannot be read.
     pub async fn unreadable(&self, name: &str, from: u64) -> Result<Unreadable, ClusterError> {
         let env = &self.member().env;
-        let attempt = || async {
-            let (volume, owner) = self.ownership.locate(name).await?;
-            let inquiry = async {
-                match owner {
-                    None => find_here(env, &*self.open_for_routine(volume).await?, from).await.ok_or_else(moved),
-                    Some(owner) => self.call(volume, owner, FindUnreadable { volume, from }, INSPECT_FOR).await,
-                }
-            };
-            let found =
-                unless_waiting(&self.ownership, volume, owner, inquiry).await.map_err(|why| unread(name, why))?;
-            found?.map_err(|why| unread(name, why))
-        };
-        follow(env, attempt).await
+        let here = |attached: Arc<Attached>| async move { find_here(env, &attached, from).await.ok_or_else(moved) };
+        let found = follow(env, || self.inquire(name, INSPECT_FOR, |volume| FindUnreadable { volume, from }, here));
+        found.await?.map_err(|why| unread(name, why))
     }
 
     /// Makes other nodes release a volume that is to be deleted. Fails if it has clients, unless `force` is set.

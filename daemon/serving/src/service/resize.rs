@@ -14,10 +14,6 @@ use xsan_cluster::ClusterError;
 /// A resize waits for the writes in flight.
 const RESIZE_FOR: Duration = Duration::from_secs(30);
 
-#[allow(
-    clippy::missing_errors_doc,
-    reason = "each fails if the volume does not exist, or its owner fails or does not respond"
-)]
 impl Serving {
     /// Changes the size of a volume.
     pub async fn resize(&self, name: &str, size: u64) -> Result<(), ClusterError> {
@@ -83,8 +79,8 @@ impl Serving {
         drop(self.member().env.spawn("resize", async move {
             let resized = resized.await;
             drop(turn);
-            if let (Ok(()), Some(gateway)) = (&resized, ownership.gateway.get()) {
-                gateway.resized(&export_key(id));
+            if let (Ok(()), Some(sessions)) = (&resized, ownership.sessions()) {
+                sessions.resized(&export_key(id));
             }
             drop(sender.send(resized));
         }));

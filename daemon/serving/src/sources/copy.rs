@@ -3,16 +3,15 @@
 use super::FetchState;
 use super::link::{Link, REOPEN_AFTER};
 use super::pace::{BLOCKS_MIN, Pace, READS};
-use crate::lock;
 use crate::volumes::{Attached, capacity};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use lsm_block::{Piece, VolumeError};
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use xsan_api::{SourceError, SourceFault};
-use xsan_env::{Buf, Moment};
+use xsan_env::{Buf, Moment, Mutex};
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 /// The windows that are being read or stored.
@@ -38,11 +37,11 @@ impl Progress {
     }
 
     pub fn state(&self) -> FetchState {
-        lock(&self.state).clone()
+        self.state.lock().clone()
     }
 
     pub fn note_guest(&self, now: Moment) {
-        *lock(&self.guest_at) = now;
+        *self.guest_at.lock() = now;
     }
 }
 
@@ -113,10 +112,10 @@ impl Copy {
     /// Ends when the volume no longer needs its source.
     pub async fn run(self) {
         while let Err(Obstacle(reason)) = self.copy_all().await {
-            lock(&self.progress.state).obstacle = Some(reason);
+            self.progress.state.lock().obstacle = Some(reason);
             self.attached.env.sleep(REOPEN_AFTER).await;
         }
-        *lock(&self.progress.state) = FetchState { is_done: true, ..FetchState::default() };
+        *self.progress.state.lock() = FetchState { is_done: true, ..FetchState::default() };
     }
 
     async fn copy_all(&self) -> Result<(), Obstacle> {
@@ -125,8 +124,8 @@ impl Copy {
         volume.narrow_unfetched(volume.unfetched_bounds().end).await?;
         let bounds = volume.unfetched_bounds();
         let left_bytes = (bounds.end - bounds.start) * BLOCK_BYTES;
-        let known = lock(&self.progress.state).left_bytes;
-        lock(&self.progress.state).left_bytes = known.min(left_bytes);
+        let known = self.progress.state.lock().left_bytes;
+        self.progress.state.lock().left_bytes = known.min(left_bytes);
         if let Err(error) = self.measure_round_trip().await
             && !bounds.is_empty()
         {
@@ -158,7 +157,7 @@ impl Copy {
             self.link.check().await?;
             round_trip = round_trip.min(env.now().since(began));
         }
-        *lock(&self.pace) = Pace::new(round_trip);
+        *self.pace.lock() = Pace::new(round_trip);
         Ok(())
     }
 
@@ -178,7 +177,7 @@ impl Copy {
                     None if damage.blocks == 0 => self.attached.volume.narrow_unfetched(blocks.end).await?,
                     None => {}
                 }
-                let mut state = lock(&self.progress.state);
+                let mut state = self.progress.state.lock();
                 state.left_bytes = (left + damage.blocks) * BLOCK_BYTES;
                 if piece.is_none() || damage.blocks > 0 {
                     state.obstacle = damage.describe();
@@ -198,7 +197,7 @@ impl Copy {
         if rest.is_empty() {
             return Ok(None);
         }
-        let size = piece.unwrap_or_else(|| lock(&self.pace).blocks());
+        let size = piece.unwrap_or_else(|| self.pace.lock().blocks());
         if data.end <= rest.start {
             data = self.link.next_data(rest.start, size).await?;
         }
@@ -217,15 +216,15 @@ impl Copy {
         let unfetched = volume.unfetched(blocks.clone()).await?;
         let Some((first, last)) = unfetched.first().zip(unfetched.last()) else { return Ok((blocks, None)) };
         let data = {
-            let turns = if lock(&self.pace).is_probing() { READS } else { 1 };
+            let turns = if self.pace.lock().is_probing() { READS } else { 1 };
             let _turn = self.reads.acquire_many(turns).await;
             let began = env.now();
             let bytes = match self.link.read(first.start..last.end).await {
                 Err(error) if error.fault == SourceFault::Damaged => return Ok((blocks, Some(error))),
                 bytes => bytes?,
             };
-            let is_shared = env.now().since(*lock(&self.progress.guest_at)) < SHARED_FOR;
-            lock(&self.pace).note(blocks.end - blocks.start, env.now().since(began), is_shared);
+            let is_shared = env.now().since(*self.progress.guest_at.lock()) < SHARED_FOR;
+            self.pace.lock().note(blocks.end - blocks.start, env.now().since(began), is_shared);
             Buf::copied(&bytes)
         };
         capacity::fill(&self.attached, first.start, &data).await?;

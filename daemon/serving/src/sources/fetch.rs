@@ -2,17 +2,16 @@
 
 use super::link::{Link, REOPEN_AFTER};
 use super::{Sources, copy};
-use crate::lock;
 use crate::volumes::{Attached, capacity};
 use lsm_block::VolumeError;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use xsan_api::{SourceError, SourceFault};
 use xsan_env::runtime::AbortOnDrop;
-use xsan_env::{Buf, Moment};
+use xsan_env::{Buf, Moment, Mutex};
 use xsan_types::BLOCK_BYTES;
 
 /// The copy ends so long after the last request of its job.
@@ -74,7 +73,7 @@ impl Fetch {
 
     /// The volume keeps this until it is detached, but must not keep the source open.
     pub fn close(&self) {
-        drop(lock(&self.task).take());
+        drop(self.task.lock().take());
     }
 
     fn link(&self, attached: &Attached) -> Result<Arc<Link>, SourceError> {
@@ -102,7 +101,7 @@ impl Fetch {
             }
         };
         let permit = Arc::clone(&self.storing).try_acquire_many_owned((blocks.end - blocks.start) as u32);
-        if let Some(permit) = permit.ok().filter(|_| !*lock(&self.is_paused) && !attached.waits_for_space()) {
+        if let Some(permit) = permit.ok().filter(|_| !*self.is_paused.lock() && !attached.waits_for_space()) {
             let (attached, data) = (Arc::clone(&attached), data.clone());
             drop(env.spawn("store fetched blocks", async move {
                 // The copy reports what keeps it from storing them.
@@ -115,8 +114,8 @@ impl Fetch {
 
     /// Lets the copy run for a while, or pauses it.
     pub fn proceed(self: &Arc<Self>, attached: &Arc<Attached>, is_paused: bool) -> FetchState {
-        *lock(&self.is_paused) = is_paused;
-        let (mut state, mut task) = (self.progress.state(), lock(&self.task));
+        *self.is_paused.lock() = is_paused;
+        let (mut state, mut task) = (self.progress.state(), self.task.lock());
         let link = match self.link(attached) {
             Ok(link) => link,
             Err(error) => return FetchState { obstacle: Some(error.error.message), ..state },
@@ -133,18 +132,17 @@ impl Fetch {
 
     fn start(self: &Arc<Self>, attached: &Arc<Attached>, link: Arc<Link>) -> Task {
         let copy = copy::Copy::new(Arc::clone(attached), Arc::clone(&link), Arc::clone(&self.progress));
-        let (this, env, stopped) = (Arc::downgrade(self), attached.env.clone(), attached.volume.stopped());
-        let until = move || this.upgrade().and_then(|this| lock(&this.task).as_ref().map(|task| task.until));
+        let (this, env) = (Arc::downgrade(self), attached.env.clone());
+        let until = move || this.upgrade().and_then(|this| this.task.lock().as_ref().map(|task| task.until));
         let unwanted = async move {
             env.sleep(COPY_FOR).await;
             while let Some(until) = until().filter(|until| env.now() < *until) {
                 env.sleep(until.since(env.now())).await;
             }
         };
-        let handle = attached.env.spawn("copy source", async move {
+        let handle = attached.spawn("copy source", async move {
             tokio::select! {
                 biased;
-                _ = stopped => {}
                 () = unwanted => {}
                 () = copy.run() => {}
             }

@@ -2,7 +2,6 @@
 
 use super::remote::Remote;
 use super::{OpenSource, Opener, Pending, READ_BLOCKS_MAX};
-use crate::lock;
 use futures::future::try_join_all;
 use std::ops::Range;
 use std::sync::Weak;
@@ -47,9 +46,9 @@ pub(super) struct Link {
     pub source: Source,
     state: Mutex<State>,
     /// Until then, the samples show whether the connection works, because the source is known to be damaged.
-    reconnects_at: std::sync::Mutex<Moment>,
+    reconnects_at: xsan_env::Mutex<Moment>,
     /// Until then, the allocation map is not asked for.
-    maps_at: std::sync::Mutex<Moment>,
+    maps_at: xsan_env::Mutex<Moment>,
     /// It was seen to change while it was being read.
     has_changed: watch::Sender<bool>,
 }
@@ -141,7 +140,7 @@ impl Link {
             Err(error) if error.fault == SourceFault::Damaged && self.is_local() && !self.source.is_shared() => error,
             result => return result,
         };
-        if self.member.env.now() < *lock(&self.reconnects_at) {
+        if self.member.env.now() < *self.reconnects_at.lock() {
             return self.finish(&opened, opened.check()).await.and(Err(error));
         }
         // The server may accept one client at a time, so the old connection ends before the wait for the lock.
@@ -151,7 +150,7 @@ impl Link {
         let opened = self.opened().await?;
         let result = self.finish(&opened, opened.read(blocks)).await;
         if result.as_ref().is_err_and(|error| error.fault == SourceFault::Damaged) {
-            *lock(&self.reconnects_at) = self.member.env.now().after(RECONNECT_EVERY);
+            *self.reconnects_at.lock() = self.member.env.now().after(RECONNECT_EVERY);
         }
         result
     }
@@ -177,13 +176,13 @@ impl Link {
             return Ok(u64::MAX..u64::MAX);
         }
         let (opened, began) = (self.opened().await?, self.member.env.now());
-        if began >= *lock(&self.maps_at) {
+        if began >= *self.maps_at.lock() {
             match self.finish(&opened, opened.next_data(from)).await {
                 Ok(data) if from <= data.start && from < data.end => return Ok(data),
                 Err(error) if !matches!(error.fault, SourceFault::Damaged | SourceFault::Unreachable) => {
                     return Err(error);
                 }
-                _ => *lock(&self.maps_at) = began.after(self.member.env.now().since(began) * FAILED_MAP_DIVISOR),
+                _ => *self.maps_at.lock() = began.after(self.member.env.now().since(began) * FAILED_MAP_DIVISOR),
             }
         }
         Ok(from..from + unknown)

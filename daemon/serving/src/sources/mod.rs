@@ -17,16 +17,16 @@ pub use self::fetch::FetchState;
 
 use self::fetch::Fetch;
 use self::link::Link;
-use crate::lock;
 use crate::volumes::Attached;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use xsan_api::{SourceError, SourceFault};
 use xsan_cluster::rpc::Handlers;
 use xsan_cluster::sources::{Source, job_of};
 use xsan_cluster::{Member, request};
+use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::VolumeId;
 
@@ -88,13 +88,13 @@ impl Sources {
     pub(crate) fn connect(self: &Arc<Self>, attached: &Arc<Attached>) {
         if !attached.volume.unfetched_bounds().is_empty() {
             let fetch = Fetch::connect(Arc::downgrade(self), attached);
-            lock(&self.fetches).insert(attached.id, fetch);
+            self.fetches.lock().insert(attached.id, fetch);
         }
     }
 
     /// Handles [`CopySource`].
     pub(crate) async fn copy(&self, attached: &Arc<Attached>, is_paused: bool) -> FetchState {
-        let fetch = lock(&self.fetches).get(&attached.id).filter(|fetch| fetch.is_of(attached)).cloned();
+        let fetch = self.fetches.lock().get(&attached.id).filter(|fetch| fetch.is_of(attached)).cloned();
         match fetch {
             Some(fetch) => fetch.proceed(attached, is_paused),
             None => FetchState { is_done: attached.volume.release_source().await.is_ok(), ..FetchState::default() },
@@ -108,7 +108,7 @@ impl Sources {
     fn link(&self, job: &str) -> Result<Arc<Link>, SourceError> {
         let source = Source::of_job(&self.member.view(), job);
         let source = source.ok_or_else(|| SourceFault::Unusable.because("the metadata has no record of it"))?;
-        let mut links = lock(&self.links);
+        let mut links = self.links.lock();
         if let Some(link) = links.get(job).filter(|link| link.source == source) {
             return Ok(Arc::clone(link));
         }
@@ -122,8 +122,8 @@ impl Sources {
         let mut applied = self.member.consensus.subscribe();
         while applied.changed().await.is_ok() {
             let view = self.member.view();
-            lock(&self.links).retain(|job, link| Source::of_job(&view, job).as_ref() == Some(&link.source));
-            let ended = Vec::from_iter(lock(&self.fetches).extract_if(.., |it, _| job_of(&view, *it).is_none()));
+            self.links.lock().retain(|job, link| Source::of_job(&view, job).as_ref() == Some(&link.source));
+            let ended = Vec::from_iter(self.fetches.lock().extract_if(.., |it, _| job_of(&view, *it).is_none()));
             ended.into_iter().for_each(|(_, fetch)| fetch.close());
         }
     }

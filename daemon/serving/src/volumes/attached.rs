@@ -14,12 +14,12 @@ use crate::qos::latency::Latency;
 use crate::qos::throttle::{Rates, Throttle};
 use lsm_block::{SegmentStore, Volume, VolumeError};
 use raft_meta::{Consensus, OnFull};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex, RwLock, TaskHandle};
 use xsan_pool::HomeStore;
 use xsan_types::{BLOCK_BYTES, CheckpointRef, PoolId, VolumeId};
 
@@ -40,7 +40,7 @@ pub struct Attached {
     pub id: VolumeId,
     /// Its engine.
     pub volume: Arc<Volume>,
-    pub(crate) latency: Latency,
+    pub(crate) latency: Arc<Latency>,
     pub(crate) qos: Arc<VolumeQos>,
     pub(crate) pins: Arc<Pins>,
     /// Held while a pin is made. The engine would give concurrent requests the same one, which takes only one name.
@@ -64,14 +64,15 @@ pub struct Attached {
     pub(super) name: RwLock<String>,
     /// Cleared under the lock of the map of attached volumes.
     pub(super) for_repair: AtomicBool,
-    throttle: Throttle,
+    throttle: Mutex<Throttle>,
     /// A [`Moment`].
     kept_until: AtomicU64,
     /// The sessions of clients that may write, including those that are still in their handshake.
     pub(crate) writers: AtomicUsize,
     /// A client that may write, or the operator, has asked for it here.
     pub(crate) is_requested: AtomicBool,
-    moved: AtomicBool,
+    /// It has another owner: clients are told to reconnect, whatever their requests fail with.
+    pub(crate) has_moved: AtomicBool,
     pub(super) is_active: Arc<AtomicBool>,
 }
 
@@ -91,7 +92,7 @@ impl Attached {
             is_active: Arc::clone(&manager.changes.is_active),
             id: record.id,
             volume,
-            latency: manager.qos.totals().add_volume(&manager.env, record.id),
+            latency: manager.qos.totals().add_volume(record.id),
             qos: manager.qos.add_volume(),
             pins: Arc::default(),
             pinning: tokio::sync::Mutex::default(),
@@ -110,11 +111,11 @@ impl Attached {
             turns: OwnTurns::default(),
             name: RwLock::new(record.name.to_string()),
             for_repair: AtomicBool::new(for_repair),
-            throttle: Throttle::default(),
+            throttle: Mutex::default(),
             kept_until: AtomicU64::new(0),
             writers: AtomicUsize::new(0),
             is_requested: AtomicBool::new(false),
-            moved: AtomicBool::new(false),
+            has_moved: AtomicBool::new(false),
         }
     }
 
@@ -122,17 +123,17 @@ impl Attached {
     ///
     /// # Errors
     /// Those of the engine.
-    pub async fn pin(self: &Arc<Self>, env: &Env) -> Result<CheckpointRef, ClusterError> {
+    pub(crate) async fn pin(&self) -> Result<CheckpointRef, ClusterError> {
         let _turn = self.pinning.lock().await;
         let pinning = self.pins.begin();
         let pin = self.volume.pin().await?;
-        pinning.end(pin.segment.number, env.now());
+        pinning.end(pin.segment.number, self.env.now());
         Ok(pin)
     }
 
     /// Waits until its rate limits, and then the reservations of other volumes, allow a request; `None` if it may begin now.
     pub(crate) fn admit(self: &Arc<Self>, bytes: u64) -> Option<BoxFuture<'static, ()>> {
-        let due = self.rates().map(|rates| (rates, self.throttle.schedule(self.env.now(), rates, bytes)));
+        let due = self.rates().map(|rates| (rates, self.throttle.lock().take(self.env.now(), rates, bytes)));
         let Some((rates, begins)) = due.filter(|(_, begins)| *begins > self.env.now()) else {
             return self.qos.admit(bytes);
         };
@@ -164,20 +165,15 @@ impl Attached {
         self.store.home().pool
     }
 
-    /// The pools in which it may have data.
-    pub fn pools(&self) -> Vec<PoolId> {
-        let view = self.meta.view();
-        view.volume(self.id).map_or_else(|| vec![self.pool()], |volume| view.pools_of(volume).collect())
+    /// Starts a task that ends with the volume at the latest.
+    pub(crate) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> TaskHandle {
+        let stopped = self.volume.stopped();
+        self.env.spawn(name, async move { drop(futures::future::select(stopped, Box::pin(task)).await) })
     }
 
     /// Whether some of its data, or of the data that it shares with a parent, may be in a cold tier or a source.
     pub(crate) fn may_read_external_data(&self) -> bool {
         super::may_read_cold_data(&self.meta.view(), self.id) || self.volume.needs_source()
-    }
-
-    /// Whether several clients may write to it at a time.
-    pub fn is_shared(&self) -> bool {
-        self.meta.view().is_shared(self.id)
     }
 
     /// What happens to its writes while its pool is full.
@@ -198,23 +194,13 @@ impl Attached {
 
     /// Its current name.
     pub fn name(&self) -> String {
-        self.name.read().expect("name lock").clone()
+        self.name.read().clone()
     }
 
     /// Keeps it here until then, even without clients: a client elsewhere does not move it.
     pub fn keep_until(&self, until: Moment) {
         self.is_requested.store(true, Ordering::Relaxed);
         self.kept_until.store(until.0, Ordering::Relaxed);
-    }
-
-    /// Records that it has another owner: clients are told to reconnect, whatever their requests fail with.
-    pub fn mark_moved(&self) {
-        self.moved.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether it has another owner.
-    pub fn has_moved(&self) -> bool {
-        self.moved.load(Ordering::Relaxed)
     }
 
     /// Whether it is attached only for the leader to check and repair it.

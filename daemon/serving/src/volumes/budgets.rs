@@ -1,15 +1,14 @@
 //! This host's share of the free space of each pool, and its requests to the leader (docs/design/space.md#admission).
 
 use super::turns::Turns;
-use crate::lock;
 use raft_meta::Consensus;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use xsan_cluster::budget::{Allowance, Budget, Fit, HOST_RATE_MAX, SpaceBudget, Unsealed, Verdict};
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex, MutexGuard};
 use xsan_pool::Pools;
 use xsan_types::PoolId;
 
@@ -178,7 +177,7 @@ pub(super) struct PoolBudget {
 
 impl PoolBudget {
     pub fn share(&self) -> MutexGuard<'_, Share> {
-        lock(&self.share)
+        self.share.lock()
     }
 
     /// Admits a write if there is plenty of space, and renews the budget in the background when that is due.
@@ -286,7 +285,7 @@ impl Budgets {
                 turns,
             })
         };
-        Some(Arc::clone(lock(&self.pools).entry(id).or_insert_with(new)))
+        Some(Arc::clone(self.pools.lock().entry(id).or_insert_with(new)))
     }
 }
 

@@ -1,11 +1,11 @@
 //! What has changed among the attached volumes, so that background tasks and heartbeats need not visit all of them.
 
 use super::{Attached, VolumeManager};
-use crate::lock;
 use raft_meta::MetaState;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
 use xsan_cluster::changes::Cursor;
 use xsan_types::VolumeId;
 
@@ -15,8 +15,8 @@ const ARRIVALS_MAX: usize = 256;
 /// The recent changes of one process.
 #[derive(Default)]
 pub(super) struct Changes {
-    /// How many volumes were attached or claimed, and the last of them.
-    arrivals: Mutex<(usize, VecDeque<VolumeId>)>,
+    /// How many volumes were attached or claimed, and the last of them, newest first.
+    arrivals: watch::Sender<(usize, VecDeque<VolumeId>)>,
     /// The report of some volume may have changed.
     pub is_active: Arc<AtomicBool>,
 }
@@ -31,28 +31,29 @@ pub(crate) struct VolumeCursor {
 impl VolumeManager {
     /// A volume was attached, or is no longer attached only for repair.
     pub(super) fn note_arrival(&self, id: VolumeId) {
-        {
-            let (count, recent) = &mut *lock(&self.0.changes.arrivals);
-            if recent.len() == ARRIVALS_MAX {
-                recent.pop_front();
-            }
-            recent.push_back(id);
-            *count += 1;
-        }
         self.0.changes.is_active.store(true, Ordering::Release);
-        self.0.arrivals.send_modify(|count| *count += 1);
+        self.0.changes.arrivals.send_modify(|(count, recent)| {
+            recent.truncate(ARRIVALS_MAX - 1);
+            recent.push_front(id);
+            *count += 1;
+        });
+    }
+
+    /// Changes whenever a volume was attached, or claimed from repair.
+    pub fn arrivals(&self) -> watch::Receiver<(usize, VecDeque<VolumeId>)> {
+        self.0.changes.arrivals.subscribe()
     }
 
     /// Advances `cursor`, and returns the attached volumes that have arrived since or that the changes up to `view` may affect.
     pub(crate) fn changed(&self, cursor: &mut VolumeCursor, view: &MetaState) -> Vec<Arc<Attached>> {
         let mut ids = cursor.metadata.advance(view);
         {
-            let (count, recent) = &*lock(&self.0.changes.arrivals);
+            let (count, recent) = &*self.0.changes.arrivals.borrow();
             let missed = *count - std::mem::replace(&mut cursor.arrivals, *count);
             ids = ids.filter(|_| missed <= recent.len());
-            ids.iter_mut().for_each(|ids| ids.extend(recent.iter().rev().take(missed)));
+            ids.iter_mut().for_each(|ids| ids.extend(recent.iter().take(missed)));
         }
-        let attached = lock(&self.0.attached);
+        let attached = self.0.attached.lock();
         match ids {
             Some(ids) => ids.iter().filter_map(|id| attached.get(id).cloned()).collect(),
             None => attached.values().cloned().collect(),
@@ -66,6 +67,6 @@ impl VolumeManager {
 
     /// Whether any volume is attached.
     pub(crate) fn has_attached(&self) -> bool {
-        !lock(&self.0.attached).is_empty()
+        !self.0.attached.lock().is_empty()
     }
 }

@@ -1,7 +1,6 @@
 //! Hands volumes over for as long as that makes progress. Acknowledged writes are in the journal either way.
 
 use super::{Attached, VolumeManager};
-use crate::lock;
 use futures::StreamExt;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
@@ -38,11 +37,11 @@ impl VolumeManager {
             let counters = attached.volume.status().counters;
             counters.batches + counters.seals + counters.checkpoints
         };
-        let (mut seen, mut since) = (steps(), self.now());
-        while self.now().since(since) < STALLED_AFTER {
+        let (mut seen, mut since) = (steps(), self.env().now());
+        while self.env().now().since(since) < STALLED_AFTER {
             self.0.env.sleep(LOOK_EVERY).await;
             if std::mem::replace(&mut seen, steps()) != seen {
-                since = self.now();
+                since = self.env().now();
             }
         }
     }
@@ -80,7 +79,7 @@ impl VolumeManager {
 
     async fn hand_over_all(&self) {
         let _all = self.0.busy.write().await;
-        let attached = std::mem::take(&mut *lock(&self.0.attached));
+        let attached = std::mem::take(&mut *self.0.attached.lock());
         let closes = attached.into_values().map(|attached| async move {
             let name = attached.name();
             match self.hand_over(&attached).await {

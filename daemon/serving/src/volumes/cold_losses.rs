@@ -2,16 +2,14 @@
 //! (docs/design/object-storage.md#lost-cold-objects).
 
 use super::Attached;
-use crate::lock;
 use raft_meta::Transaction;
-use raft_meta::format::CLOCKS_SINCE;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use xsan_cluster::cold::ColdLosses;
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
@@ -24,7 +22,7 @@ pub(super) struct Recorded {
 
 /// Tells the engine what has changed in the metadata.
 pub(super) fn follow(attached: &Arc<Attached>) {
-    let mut reported = lock(&attached.cold_losses.reported);
+    let mut reported = attached.cold_losses.reported.lock();
     // Under the lock, so that no older view follows a newer one.
     let view = attached.meta.view();
     if !super::may_read_cold_data(&view, attached.id) {
@@ -37,29 +35,20 @@ pub(super) fn follow(attached: &Arc<Attached>) {
         attached.note_failure();
     }
     if !attached.cold_losses.is_watched.swap(true, Ordering::Relaxed) {
-        let (mut changes, stopped) = (attached.volume.cold_loss_changes(), attached.volume.stopped());
-        let (env, weak) = (attached.env.clone(), Arc::downgrade(attached));
-        let watching = async move {
-            loop {
+        let (mut changes, env, weak) =
+            (attached.volume.cold_loss_changes(), attached.env.clone(), Arc::downgrade(attached));
+        attached.spawn("cold losses", async move {
+            record(&env, &weak).await;
+            while changes.changed().await.is_ok() {
                 record(&env, &weak).await;
-                if changes.changed().await.is_err() {
-                    return;
-                }
             }
-        };
-        drop(attached.env.spawn("cold losses", async move {
-            tokio::select! {
-                biased;
-                _ = stopped => {}
-                () = watching => {}
-            }
-        }));
+        });
     }
 }
 
 /// What the engine's reads have found since it was told of the metadata.
 fn findings(attached: &Attached) -> Option<Transaction> {
-    let reported = lock(&attached.cold_losses.reported);
+    let reported = attached.cold_losses.reported.lock();
     let known = attached.volume.cold_losses();
     // The leader removes the segments that were freed.
     let is_listed = |number: u64| attached.volume.index().segment(number).is_some_and(|record| record.is_cold);
@@ -79,7 +68,7 @@ fn findings(attached: &Attached) -> Option<Transaction> {
 async fn record(env: &Env, attached: &Weak<Attached>) {
     while let Some((meta, transaction)) = attached.upgrade().and_then(|it| Some((Arc::clone(&it.meta), findings(&it)?)))
     {
-        if meta.view().version() >= CLOCKS_SINCE && meta.propose(transaction.into()).await.is_ok() {
+        if meta.propose(transaction.into()).await.is_ok() {
             return;
         }
         env.sleep(RETRY_AFTER).await;

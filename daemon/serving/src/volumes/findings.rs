@@ -7,18 +7,17 @@
 
 use super::loss_check::Blocks;
 use super::{Attached, VolumeManager};
-use crate::lock;
 use lsm_block::VolumeStatus;
 use lsm_block::store::Revisions;
 use raft_meta::MetaState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_cluster::report::{Asked, Fault, Finding, Protection, Silent, layout, space};
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 use xsan_placement::PgTable;
 use xsan_types::{DeviceId, Epoch, ErrorKind, Generation, PgId, PoolId, VolumeId};
 
@@ -67,8 +66,6 @@ impl VolumeManager {
     }
 }
 
-impl Attached {}
-
 /// The fault of a volume that has segments which cannot be repaired.
 fn partial_loss(attached: &Attached, status: &VolumeStatus) -> Fault {
     let blocks = attached.blocks_in_lost_segments(status);
@@ -105,9 +102,9 @@ impl Findings {
 
     /// Must be called with every new map, before the pools use it.
     pub fn follow(&self, view: &MetaState) {
-        let mut layouts = lock(&self.layouts);
+        let mut layouts = self.layouts.lock();
         layouts.retain(|id, _| view.pools.contains_key(id));
-        *lock(&self.tables) = view.pools.values().map(|pool| (pool.id, Arc::clone(&pool.table))).collect();
+        *self.tables.lock() = view.pools.values().map(|pool| (pool.id, Arc::clone(&pool.table))).collect();
         for pool in view.pools.values() {
             let now = Asked { epoch: view.epoch, layout: layout(view, pool) };
             let known = layouts.entry(pool.id).or_insert(now);
@@ -120,7 +117,7 @@ impl Findings {
     /// Keeps the findings of healthy idle volumes valid under a new map that changes none of their groups
     /// (docs/design/placement.md#partial-checks).
     pub(crate) fn renew(&self, view: &MetaState, revisions: &Revisions) {
-        let mut renewed = lock(&self.renewed);
+        let mut renewed = self.renewed.lock();
         if renewed.0 == view.epoch {
             return;
         }
@@ -141,7 +138,7 @@ impl Findings {
             (was_valid && is_healthy && finding.groups.as_ref()?.iter().all(is_untouched))
                 .then_some(Asked { epoch: view.epoch, layout })
         };
-        for finding in lock(&self.last).values_mut() {
+        for finding in self.last.lock().values_mut() {
             if let Some(asked) = renewal(finding) {
                 finding.asked = Some(asked);
                 self.note_change();
@@ -161,8 +158,10 @@ impl Findings {
 
     /// The finding of a volume that is attached, or was until now (`is_last`).
     pub fn of(&self, attached: &Attached, is_last: bool) -> Finding {
-        let layouts = lock(&self.layouts);
-        let since = Asked::of_all(attached.pools().iter().map(|pool| layouts.get(pool).copied()));
+        let view = attached.meta.view();
+        let pools = view.volume(attached.id).map_or_else(|| vec![attached.pool()], |it| view.pools_of(it).collect());
+        let layouts = self.layouts.lock();
+        let since = Asked::of_all(pools.iter().map(|pool| layouts.get(pool).copied()));
         drop(layouts);
         let since = since.unwrap_or(Asked { epoch: Epoch(u64::MAX), layout: 0 });
         let asked = attached.volume.lacks(since.epoch);
@@ -198,7 +197,7 @@ impl Findings {
     }
 
     fn gaps(&self, attached: &Attached) -> Option<BTreeSet<BTreeSet<DeviceId>>> {
-        let (missing, tables) = (attached.volume.index().missing(), lock(&self.tables));
+        let (missing, tables) = (attached.volume.index().missing(), self.tables.lock());
         let mut groups: BTreeMap<PgId, BTreeSet<DeviceId>> = BTreeMap::new();
         for (pg, index) in missing {
             let group = tables.get(&pg.pool)?.positions.get(pg.index as usize)?;
@@ -209,10 +208,9 @@ impl Findings {
 
     /// Retains the finding of a closed volume, made by this process or another.
     pub fn note(&self, mut finding: Finding) {
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock();
         let known = last.get(&finding.volume);
         if known.is_none_or(|known| finding.replaces(known)) {
-            // Older releases send no time.
             let known =
                 known.filter(|known| known.generation == finding.generation).and_then(|known| known.noted_millis);
             finding.noted_millis = finding.noted_millis.or(known).or_else(|| Some(self.env.wall_millis()));
@@ -231,7 +229,7 @@ impl Findings {
 
     /// The retained findings that are still valid.
     pub fn retained(&self, view: &MetaState) -> Vec<Finding> {
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock();
         last.retain(|_, finding| !finding.is_outdated(view));
         for finding in last.values_mut().filter(|finding| self.has_expired(finding)) {
             // Its space usage remains valid.
@@ -242,7 +240,7 @@ impl Findings {
 
     /// As [`Findings::retained`], for one volume.
     pub fn retained_of(&self, view: &MetaState, volume: VolumeId) -> Option<Finding> {
-        let finding = lock(&self.last).get(&volume).filter(|finding| !finding.is_outdated(view))?.clone();
+        let finding = self.last.lock().get(&volume).filter(|finding| !finding.is_outdated(view))?.clone();
         Some(if self.has_expired(&finding) { Finding { asked: None, silent: None, ..finding } } else { finding })
     }
 
@@ -279,51 +277,21 @@ impl Findings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_meta::{Command, NodeState, Outcome};
     use xsan_env::os::OsRuntime;
-    use xsan_types::{ClusterId, DeviceId, NodeId, Scheme};
-
-    fn with_a_volume() -> (MetaState, VolumeId) {
-        let mut state = MetaState::new(ClusterId(1), true);
-        let [name, host] = ["n1", "h1"].map(|text| text.parse().expect("a name"));
-        let (node, device) = (NodeId(1), DeviceId(1));
-        state.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
-        state.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
-        state.apply(&Command::SetNodeState { node, state: NodeState::Up }).expect("up");
-        let (name, ack) = ("p".parse().expect("a name"), raft_meta::AckPolicy::Replicated);
-        let scheme = Scheme::replica(1).expect("a scheme");
-        let pool = Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(4), ack };
-        let Ok(Outcome::Pool(pool)) = state.apply(&pool) else { panic!("a pool") };
-        let volume = Command::CreateVolume { name: "v".parse().expect("a name"), pool, size: 4096, ack: None };
-        let Ok(Outcome::Volume(volume)) = state.apply(&volume) else { panic!("a volume") };
-        (state, volume)
-    }
 
     #[tokio::test]
     async fn what_was_known_of_an_idle_volume_grows_old_and_what_it_takes_does_not() {
-        let ((state, volume), env) = (with_a_volume(), OsRuntime::current());
+        let ((state, volume), env) = ((crate::testing::cluster(1, "replica(1)"), VolumeId(1)), OsRuntime::current());
         let (minute, now) = (60_000, env.wall_millis());
         let findings = Findings::new(&env, Duration::from_millis(10 * minute));
-        let finding = |noted_millis| Finding {
-            protection: Protection::default(),
-            has_filled_all: false,
-            gaps: None,
-            groups: None,
-            volume,
-            generation: Generation(0),
-            asked: Some(Asked { epoch: Epoch(3), layout: 1 }),
-            lacks: Default::default(),
-            silent: None,
-            noted_millis,
-            is_last: true,
-            space: Some(Default::default()),
-            fault: None,
-        };
+        let (asked, space) = (Some(Asked { epoch: Epoch(3), layout: 1 }), Some(Default::default()));
+        let finding =
+            |noted_millis| Finding { volume, asked, noted_millis, is_last: true, space, ..Finding::default() };
         let reported = |noted_millis| {
             findings.note(finding(noted_millis));
             findings.retained(&state).pop().expect("a last word")
         };
-        assert!(reported(None).asked.is_some(), "of an older release: noted now");
+        assert!(reported(None).asked.is_some(), "noted now");
         assert!(findings.due_before_millis() > now - 11 * minute);
         assert!(reported(Some(now - 11 * minute)).asked.is_some(), "it counts until the due check has run");
         let old = reported(Some(now - GRACE_MILLIS - 11 * minute));
@@ -335,7 +303,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_finding_is_renewed_only_while_no_map_changes_its_groups() {
-        let (mut state, volume) = with_a_volume();
+        let (mut state, volume) = (crate::testing::cluster(1, "replica(1)"), VolumeId(1));
         let findings = Findings::new(&OsRuntime::current(), Duration::from_secs(3600));
         let asked = Some(Asked { epoch: state.epoch, layout: layout(&state, &state.pools[&PoolId(1)]) });
         findings.note(Finding { volume, asked, is_last: true, groups: Some([0].into()), ..Finding::default() });

@@ -4,14 +4,13 @@
 //! The result only words the alarm. It never raises, delays or ends it.
 
 use super::Attached;
-use crate::lock;
 use lsm_block::{Volume, VolumeError, VolumeStatus};
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 use xsan_types::BLOCK_BYTES;
 
 /// How often the check looks for further damaged segments.
@@ -69,7 +68,7 @@ pub(super) struct LossCheck(Arc<Mutex<State>>);
 impl Attached {
     /// What is known now. Starts the check if `status` shows a loss.
     pub(super) fn blocks_in_lost_segments(&self, status: &VolumeStatus) -> Blocks {
-        let mut state = lock(&self.loss_check.0);
+        let mut state = self.loss_check.0.lock();
         let has_loss = status.segments_lost > 0 && !status.health.is_final();
         let starts = has_loss && !std::mem::replace(&mut state.is_running, true);
         let is_outdated = state.blocks == Blocks::Readable && status.segments_lost > state.segments;
@@ -77,10 +76,7 @@ impl Attached {
         drop(state);
         if starts {
             let (volume, state) = (Arc::clone(&self.volume), Arc::clone(&self.loss_check.0));
-            let check = run(self.env.clone(), Arc::clone(&volume), state, Arc::clone(&self.is_active));
-            self.env.spawn("loss check", async move {
-                futures::future::select(volume.stopped(), Box::pin(check)).await;
-            });
+            self.spawn("loss check", run(self.env.clone(), volume, state, Arc::clone(&self.is_active)));
         }
         blocks
     }
@@ -88,7 +84,7 @@ impl Attached {
     /// Whether the volume has damaged segments, and the first attempt to read its blocks in them has not ended.
     pub fn is_checking_loss(&self) -> bool {
         let segments = self.volume.status().segments_lost;
-        let state = lock(&self.loss_check.0);
+        let state = self.loss_check.0.lock();
         state.blocks != Blocks::Unreadable && segments > state.segments
     }
 }
@@ -99,7 +95,7 @@ async fn run(env: Env, volume: Arc<Volume>, state: Arc<Mutex<State>>, is_active:
     loop {
         let status = volume.status();
         if status.segments_lost == 0 {
-            *lock(&state) = State::default();
+            *state.lock() = State::default();
             return;
         }
         // A new map may have taken further shards from the same segments.
@@ -113,7 +109,7 @@ async fn run(env: Env, volume: Arc<Volume>, state: Arc<Mutex<State>>, is_active:
             // The last finding of the volume needs the previous result.
             return;
         }
-        *lock(&state) = State { is_running: true, blocks, segments: status.segments_lost };
+        *state.lock() = State { is_running: true, blocks, segments: status.segments_lost };
         is_active.store(true, Ordering::Release);
         (readable_at, checked_at) = (damage.filter(|_| blocks == Blocks::Readable), env.now());
         if blocks != Blocks::Readable {

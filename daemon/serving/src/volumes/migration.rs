@@ -2,14 +2,13 @@
 //! The engine moves the data; this module reports the progress, and records the completion in the metadata.
 
 use super::Attached;
-use crate::lock;
 use lsm_block::{SegmentStore, VolumeStatus};
-use raft_meta::{Consensus, HomeCommand};
-use std::sync::{Arc, Mutex};
+use raft_meta::HomeCommand;
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::report::HomeMove;
-use xsan_env::{Moment, TaskHandle};
-use xsan_types::{Epoch, VolumeId};
+use xsan_env::{Moment, Mutex, TaskHandle};
+use xsan_types::Epoch;
 
 /// The pause after a failed checkpoint or proposal.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -35,12 +34,11 @@ struct Progress {
 
 /// Starts the task that records the completion, once for each change of pool.
 pub(super) fn watch(attached: &Arc<Attached>, since: Epoch) {
-    let mut progress = lock(&attached.migration.0);
-    match &*progress {
-        Some(progress) if progress.since == since => return,
-        Some(progress) => (progress.task.abort)(),
-        None => {}
+    let mut progress = attached.migration.0.lock();
+    if progress.as_ref().is_some_and(|progress| progress.since == since) {
+        return;
     }
+    progress.take().inspect(|progress| progress.task.abort());
     let task = attached.env.spawn("pool migration", settle(Arc::clone(attached), since));
     *progress = Some(Progress { since, task, total_bytes: None, seen: [(attached.env.now(), 0); 2] });
 }
@@ -54,14 +52,18 @@ async fn settle(attached: Arc<Attached>, since: Epoch) {
         }
         env.sleep(RETRY_AFTER).await;
     }
-    attached.migration.begin(env.now(), attached.volume.status().elsewhere.live_bytes);
+    let bytes = attached.volume.status().elsewhere.live_bytes;
+    if let Some(progress) = &mut *attached.migration.0.lock() {
+        (progress.total_bytes, progress.seen) = (Some(bytes), [(env.now(), bytes); 2]);
+    }
+    let has_pins = || meta.view().volume(attached.id).is_some_and(|volume| !volume.register().pins.is_empty());
     loop {
         match env.timeout(RECHECK_AFTER, attached.volume.settled(home.change)).await {
             Some(true) => break,
             // The next owner records it.
             Some(false) => return,
             // Another checkpoint frees the remaining segments, unless snapshots need them.
-            None if attached.volume.status().elsewhere.live_bytes == 0 && !has_pins(meta, attached.id) => {
+            None if attached.volume.status().elsewhere.live_bytes == 0 && !has_pins() => {
                 drop(attached.volume.checkpoint().await);
             }
             None => {}
@@ -81,18 +83,6 @@ async fn settle(attached: Arc<Attached>, since: Epoch) {
     }
 }
 
-fn has_pins(meta: &dyn Consensus, volume: VolumeId) -> bool {
-    meta.view().volume(volume).is_some_and(|volume| !volume.register().pins.is_empty())
-}
-
-impl Migration {
-    fn begin(&self, now: Moment, bytes: u64) {
-        if let Some(progress) = &mut *lock(&self.0) {
-            (progress.total_bytes, progress.seen) = (Some(bytes), [(now, bytes); 2]);
-        }
-    }
-}
-
 impl Progress {
     fn rate(&mut self, now: Moment, left: u64) -> u64 {
         let [before, last] = self.seen;
@@ -106,16 +96,16 @@ impl Progress {
 
 impl Attached {
     /// The progress of its migration, if there is one and it is known.
-    pub(super) fn migration_report(&self, now: Moment) -> Option<HomeMove> {
+    pub(super) fn migration_report(&self) -> Option<HomeMove> {
         let VolumeStatus { elsewhere, fetch_waits, .. } = self.volume.status();
-        let mut progress = lock(&self.migration.0);
+        let mut progress = self.migration.0.lock();
         let progress = progress.as_mut().filter(|_| elsewhere.segments > 0)?;
         let left_bytes = elsewhere.live_bytes;
         Some(HomeMove {
             // Before the first checkpoint, the amount of live data is unknown.
             total_bytes: progress.total_bytes?.max(left_bytes),
             left_bytes,
-            rate: progress.rate(now, left_bytes),
+            rate: progress.rate(self.env.now(), left_bytes),
             is_held: left_bytes == 0,
             waits_for: fetch_waits.map(str::to_owned),
         })

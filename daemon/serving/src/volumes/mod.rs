@@ -28,30 +28,26 @@ use self::capacity::WaitingWrites;
 use self::encryption::VolumeKeys;
 use self::findings::Findings;
 use self::registers::{MetaRegisters, follow_pool};
-use crate::lock;
-use crate::qos::{Qos, Reservation};
+use crate::qos::Qos;
 use lsm_block::index::PageCache;
 use lsm_block::{
     AckPolicy, BlockCache, Keys, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
     WaitReason,
 };
-use raft_meta::format::{BANDS_SINCE, COMPACTION_SINCE, SPACE_SINCE};
 use raft_meta::{Command, Consensus, MetaError, MetaState, PinId, RegisterClient};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, RwLock as AsyncRwLock, watch};
 use xsan_cluster::growth::Growths;
-use xsan_cluster::report::{Finding, Growth};
 use xsan_cluster::{ClusterError, PoolAccess};
 use xsan_env::workers::Work;
-use xsan_env::{BufPool, Env, Moment};
+use xsan_env::{BufPool, Env, Moment, Mutex};
 use xsan_keys::Keyring;
 use xsan_pool::{HomeStore, Pool, Pools};
 use xsan_types::{
-    ChangeToken, CheckpointRef, ErrorKind, Generation, PoolId, Register, RegisterChange, RegisterError, RegisterView,
-    VolumeId,
+    ChangeToken, CheckpointRef, ErrorKind, Generation, NodeId, PoolId, RegisterChange, RegisterView, VolumeId,
 };
 
 /// How long after its takeover a volume that is attached for repair checks its shards.
@@ -86,25 +82,8 @@ fn ack_of(volume: &raft_meta::Volume) -> AckPolicy {
     }
 }
 
-/// The sizes of the caches that all volumes of a process share.
-#[derive(Clone, Copy, Debug)]
-pub struct CacheSizes {
-    /// Bytes for index pages.
-    pub page_bytes: usize,
-    /// Bytes for data blocks.
-    pub block_bytes: u64,
-}
-
-struct Takeover {
-    began: Moment,
-    waits_for: watch::Receiver<Option<String>>,
-}
-
-impl Takeover {
-    fn runs(&self) -> bool {
-        self.waits_for.has_changed().is_ok()
-    }
-}
+/// When a takeover began, and what it waits for. The channel is closed when it ends.
+type Takeover = (Moment, watch::Receiver<Option<String>>);
 
 struct Inner {
     env: Env,
@@ -126,19 +105,23 @@ struct Inner {
     closing: watch::Sender<bool>,
     /// Set once: handovers are given up.
     abandons: watch::Sender<bool>,
-    /// Counts volumes that were attached.
-    arrivals: watch::Sender<u64>,
     changes: changes::Changes,
     findings: Findings,
     growths: Growths,
     waiting: Arc<WaitingWrites>,
     budgets: Arc<Budgets>,
     qos: Arc<Qos>,
-    keyring: OnceLock<Arc<Keyring>>,
-    node: OnceLock<Option<xsan_types::NodeId>>,
+    daemon: OnceLock<Daemon>,
     witness: OnceLock<Arc<crate::power_cut::Witness>>,
     keys: OnceLock<Arc<dyn Keys>>,
-    on_attach: OnceLock<OnAttach>,
+}
+
+/// What a daemon adds to its volumes. A simulation of the data path has none.
+pub(crate) struct Daemon {
+    /// `None` if it runs all nodes.
+    pub node: Option<NodeId>,
+    pub keyring: Arc<Keyring>,
+    pub on_attach: OnAttach,
 }
 
 /// Prepares a volume before any client can use it.
@@ -149,14 +132,7 @@ type OnAttach = Box<dyn Fn(&Arc<Attached>) + Send + Sync>;
 pub struct VolumeManager(Arc<Inner>);
 
 impl VolumeManager {
-    /// No volume is attached yet.
-    pub fn new(env: Env, buffers: BufPool, caches: CacheSizes, meta: Arc<dyn Consensus>, tuning: Tuning) -> Self {
-        let cache = Arc::new(PageCache::new(caches.page_bytes));
-        Self::with_memory(env, buffers, cache, Arc::default(), caches.block_bytes, meta, tuning)
-    }
-
-    /// The same with an index cache, and an account of segments and deltas, that are part of a host's memory budget.
-    #[must_use]
+    /// No volume is attached yet. The index cache, and the account of segments and deltas, are part of a host's memory budget.
     pub fn with_memory(
         env: Env,
         buffers: BufPool,
@@ -171,6 +147,7 @@ impl VolumeManager {
             findings: Findings::new(&env, tuning.reconcile_every),
             qos: Qos::new(&env),
             budgets: Arc::new(Budgets::new(&env, &meta, &pools)),
+            waiting: Arc::default(),
             env,
             buffers,
             cache,
@@ -185,22 +162,21 @@ impl VolumeManager {
             busy: AsyncRwLock::new(()),
             closing: watch::Sender::new(false),
             abandons: watch::Sender::new(false),
-            arrivals: watch::Sender::new(0),
             changes: changes::Changes::default(),
             growths: Growths::default(),
-            waiting: Arc::default(),
-
-            keyring: OnceLock::new(),
-            node: OnceLock::new(),
+            daemon: OnceLock::new(),
             witness: OnceLock::new(),
             keys: OnceLock::new(),
-            on_attach: OnceLock::new(),
         }))
     }
 
-    /// Provides the keys of encrypted volumes. Only the first call has an effect.
-    pub(crate) fn set_keyring(&self, keyring: &Arc<Keyring>) {
-        let _ = self.0.keyring.set(Arc::clone(keyring));
+    /// Only the first call has an effect.
+    pub(crate) fn set_daemon(&self, daemon: Daemon) {
+        let _ = self.0.daemon.set(daemon);
+    }
+
+    fn keyring(&self) -> Option<&Arc<Keyring>> {
+        Some(&self.0.daemon.get()?.keyring)
     }
 
     /// Replaces the keys in the metadata, for a simulation that has no cluster key. Only the first call has an effect.
@@ -208,19 +184,9 @@ impl VolumeManager {
         let _ = self.0.keys.set(keys);
     }
 
-    /// Only the first call has an effect.
-    pub(crate) fn on_attach(&self, prepare: OnAttach) {
-        self.0.on_attach.get_or_init(|| prepare);
-    }
-
-    /// Names the node that this process is. Only the first call has an effect.
-    pub(crate) fn set_node(&self, node: Option<xsan_types::NodeId>) {
-        let _ = self.0.node.set(node);
-    }
-
     /// The node that this process is; `None` if it runs all nodes.
-    pub(crate) fn node(&self) -> Option<xsan_types::NodeId> {
-        self.0.node.get().copied().flatten()
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.0.daemon.get()?.node
     }
 
     /// Checks that this process may open volumes.
@@ -234,12 +200,8 @@ impl VolumeManager {
     /// Fails on the witness, and if a volume is encrypted and this process lacks the cluster key.
     pub(crate) async fn check_may_serve(&self, id: VolumeId) -> Result<(), ClusterError> {
         self.refuse_on_witness()?;
-        let Some(keyring) = self.0.keyring.get() else { return Ok(()) };
+        let Some(keyring) = self.keyring() else { return Ok(()) };
         keyring.check(id).await
-    }
-
-    fn refuse_lost_key(&self, attached: &Attached) -> Result<(), ClusterError> {
-        if self.0.keys.get().is_some() { Ok(()) } else { attached.refuse_lost_key() }
     }
 
     /// Reads do not wait for a key, and the former owner may have created it during the takeover.
@@ -249,18 +211,17 @@ impl VolumeManager {
         if has_encrypted_data { attached.prepare_key().await } else { Ok(()) }
     }
 
-    fn has_key(&self, id: VolumeId) -> bool {
-        self.0.keyring.get().is_none_or(|keyring| keyring.can_open(id))
-    }
-
     /// The metadata as this process knows it.
     pub fn view(&self) -> Arc<MetaState> {
         self.0.meta.view()
     }
 
-    /// The current time.
-    pub fn now(&self) -> Moment {
-        self.0.env.now()
+    pub(crate) fn env(&self) -> &Env {
+        &self.0.env
+    }
+
+    pub(crate) fn meta(&self) -> &Arc<dyn Consensus> {
+        &self.0.meta
     }
 
     /// What this process knows about the redundancy of volumes.
@@ -276,19 +237,6 @@ impl VolumeManager {
     /// The history of pool usage, as far as this process has recorded it.
     pub fn growths(&self) -> &Growths {
         &self.0.growths
-    }
-
-    /// The pools whose usage grows.
-    pub fn growth_reports(&self) -> BTreeMap<PoolId, Growth> {
-        self.0.growths.reported(self.0.env.now())
-    }
-
-    /// The findings to report, including those of the attached volumes.
-    pub fn all_findings(&self) -> Vec<Finding> {
-        let served: Vec<_> = lock(&self.0.attached).values().cloned().collect();
-        let mut all = self.0.findings.retained(&self.view());
-        all.extend(served.iter().map(|attached| self.0.findings.of(attached, false)));
-        all
     }
 
     /// The open pools.
@@ -341,10 +289,8 @@ impl VolumeManager {
         if let Some(reason) = view.suspicion(id).filter(|_| view.is_held(id)) {
             return Err(ClusterError::Invalid(format!("volume {name} cannot be opened: {reason}; see `xsan health`")));
         }
-        let store = self.store(record)?;
+        let (mut config, store, keys) = self.configure(record, take_only_if)?;
         let worker = self.0.env.assign(Work::Volume);
-        let keys = self.keys_of(id);
-        let mut config = self.config(record, Arc::clone(&store), &keys, take_only_if);
         config.env = worker.clone();
         if for_repair {
             // No guest is starting, so the check need not wait.
@@ -371,29 +317,28 @@ impl VolumeManager {
         if !for_repair && let Err(error) = self.require_key(&attached).await {
             return self.hand_over(&attached).await.and(Err(error));
         }
-        self.0.on_attach.get().inspect(|prepare| prepare(&attached));
-        lock(&self.0.attached).insert(record.id, Arc::clone(&attached));
+        self.0.daemon.get().inspect(|daemon| (daemon.on_attach)(&attached));
+        self.0.attached.lock().insert(record.id, Arc::clone(&attached));
         // Its settings may have changed during the takeover.
-        self.follow_one(&attached, &self.view());
+        self.follow(&attached, &self.view());
         self.note_arrival(id);
         Ok(attached)
     }
 
     fn watch_takeover(&self, id: VolumeId) -> WaitReason {
         let (reason, waits_for) = watch::channel(None);
-        let mut takeovers = lock(&self.0.takeovers);
-        takeovers.retain(|_, takeover| takeover.runs());
-        takeovers.insert(id, Takeover { began: self.now(), waits_for });
+        let mut takeovers = self.0.takeovers.lock();
+        takeovers.retain(|_, (_, waits_for)| waits_for.has_changed().is_ok());
+        takeovers.insert(id, (self.env().now(), waits_for));
         reason
     }
 
     /// The takeovers that are slow, and what each one last waited for.
-    #[must_use]
-    pub fn take_overs_waiting(&self) -> BTreeMap<VolumeId, String> {
-        let takeovers = lock(&self.0.takeovers);
-        let late =
-            takeovers.iter().filter(|(_, one)| one.runs() && self.now().since(one.began) > TAKEOVER_REPORTED_AFTER);
-        late.filter_map(|(&id, one)| Some((id, one.waits_for.borrow().clone()?))).collect()
+    pub(crate) fn take_overs_waiting(&self) -> BTreeMap<VolumeId, String> {
+        let (takeovers, now) = (self.0.takeovers.lock(), self.env().now());
+        let running = takeovers.iter().filter(|(_, (_, waits_for))| waits_for.has_changed().is_ok());
+        let late = running.filter(|(_, (began, _))| now.since(*began) > TAKEOVER_REPORTED_AFTER);
+        late.filter_map(|(&id, (_, waits_for))| Some((id, waits_for.borrow().clone()?))).collect()
     }
 
     /// Lets takeovers find out about power cuts.
@@ -401,25 +346,16 @@ impl VolumeManager {
         self.0.witness.get_or_init(|| Arc::clone(witness));
     }
 
-    /// The segment store of a volume.
-    fn store(&self, record: &raft_meta::Volume) -> Result<Arc<HomeStore>, ClusterError> {
-        let open = |pool: PoolId| self.0.pools.get(pool).ok_or(ClusterError::NoPool(pool.to_string()));
-        self.view().index_pool(record.pool).map(open).transpose()?;
-        let pool = open(record.pool)?;
-        Ok(Arc::new(HomeStore::new(self.0.pools.clone(), pool, self.view().epoch)))
-    }
-
-    fn keys_of(&self, id: VolumeId) -> Arc<VolumeKeys> {
-        VolumeKeys::new(id, &self.0.meta, self.0.keyring.get().cloned())
-    }
-
-    fn config(
+    /// The configuration of a volume's engine, with the segment store and the keys in it.
+    fn configure(
         &self,
         record: &raft_meta::Volume,
-        store: Arc<HomeStore>,
-        keys: &Arc<VolumeKeys>,
         take_only_if: TakeCondition,
-    ) -> VolumeConfig {
+    ) -> Result<(VolumeConfig, Arc<HomeStore>, Arc<VolumeKeys>), ClusterError> {
+        let open = |pool: PoolId| self.0.pools.get(pool).ok_or(ClusterError::NoPool(pool.to_string()));
+        self.view().index_pool(record.pool).map(open).transpose()?;
+        let store = Arc::new(HomeStore::new(self.0.pools.clone(), open(record.pool)?, self.view().epoch));
+        let keys = VolumeKeys::new(record.id, &self.0.meta, self.keyring().cloned());
         let config = VolumeConfig {
             id: record.id,
             env: self.0.env.clone(),
@@ -433,14 +369,14 @@ impl VolumeManager {
                 lost_power: Arc::default(),
                 take_only_if,
             }),
-            store,
+            store: store.clone(),
             cache: Arc::clone(&self.0.cache),
             blocks: Arc::clone(&self.0.blocks),
             memory: Arc::clone(&self.0.memory),
             ack: ack_of(record),
             tuning: self.0.tuning,
         };
-        config.with_keys(self.0.keys.get().cloned().unwrap_or_else(|| Arc::<VolumeKeys>::clone(keys)))
+        Ok((config.with_keys(self.0.keys.get().cloned().unwrap_or_else(|| keys.clone())), store, keys))
     }
 
     /// The configuration with which a volume or one of its snapshots is opened.
@@ -448,7 +384,7 @@ impl VolumeManager {
     /// # Errors
     /// Its pool is not open.
     pub fn config_of(&self, volume: &raft_meta::Volume) -> Result<VolumeConfig, ClusterError> {
-        Ok(self.config(volume, self.store(volume)?, &self.keys_of(volume.id), TakeCondition::default()))
+        Ok(self.configure(volume, TakeCondition::default())?.0)
     }
 
     /// Opens a snapshot for reading.
@@ -493,7 +429,7 @@ impl VolumeManager {
         }
         let view = self.view();
         let record = view.volume(id).ok_or_else(|| ClusterError::NoVolume(id.to_string()))?;
-        let config = self.config(record, self.store(record)?, &self.keys_of(id), TakeCondition::after(Some(record)));
+        let (config, ..) = self.configure(record, TakeCondition::after(Some(record)))?;
         Ok(Volume::roll_back(config, to, size, kept).await?)
     }
 
@@ -516,18 +452,8 @@ impl VolumeManager {
         error
     }
 
-    /// Applies each volume's pool, acknowledgement policy, compression, encryption and reservation from the metadata.
-    pub fn follow(&self, view: &MetaState) {
-        let served: Vec<_> = lock(&self.0.attached).values().cloned().collect();
-        served.iter().for_each(|attached| self.follow_one(attached, view));
-    }
-
-    /// The same for the volumes that have changed since `cursor`.
-    pub(crate) fn follow_changes(&self, cursor: &mut VolumeCursor, view: &MetaState) {
-        self.changed(cursor, view).iter().for_each(|attached| self.follow_one(attached, view));
-    }
-
-    fn follow_one(&self, attached: &Arc<Attached>, view: &MetaState) {
+    /// Applies a volume's pool, acknowledgement policy, compression, encryption and reservation from the metadata.
+    pub(crate) fn follow(&self, attached: &Arc<Attached>, view: &MetaState) {
         encryption::follow(attached, view);
         cold_losses::follow(attached);
         // Two tasks call this, so `view` may be older than one that was already applied.
@@ -535,16 +461,9 @@ impl VolumeManager {
         let Some(record) = view.volume(attached.id).filter(|_| !is_old) else { return };
         attached.volume.set_ack(ack_of(record));
         attached.volume.set_compression(view.compresses(attached.id));
-        if view.version() >= BANDS_SINCE {
-            attached.volume.allow_bands();
-        }
-        if view.version() >= COMPACTION_SINCE {
-            attached.volume.allow_packing();
-        }
-        if view.version() >= SPACE_SINCE {
-            attached.volume.allow_list_corrections();
-        }
-        attached.qos.reserve(Reservation::of(view, attached.id));
+        attached.volume.allow_bands();
+        attached.volume.allow_packing();
+        attached.volume.allow_list_corrections();
         attached.qos.follow_volume(view, attached.id);
         let is_open = follow_pool(&attached.store, &self.0.pools, view, attached.id);
         if let Some(leaving) = view.leaving.get(&attached.id).filter(|_| is_open) {
@@ -553,35 +472,40 @@ impl VolumeManager {
     }
 
     fn lock_of(&self, id: VolumeId) -> Arc<AsyncMutex<()>> {
-        Arc::clone(lock(&self.0.locks).entry(id).or_default())
+        Arc::clone(self.0.locks.lock().entry(id).or_default())
     }
 
     /// The volume, if it is attached and neither fenced nor closed.
     pub fn serving(&self, id: VolumeId) -> Option<Arc<Attached>> {
-        let mut attached = lock(&self.0.attached);
+        let mut attached = self.0.attached.lock();
         if attached.get(&id).is_some_and(|attached| attached.volume.status().health.is_final()) {
             attached.remove(&id);
         }
         attached.get(&id).cloned()
     }
 
+    /// All attached volumes, including those that are fenced or closed.
+    fn all_attached(&self) -> Vec<Arc<Attached>> {
+        self.0.attached.lock().values().cloned().collect()
+    }
+
     /// All volumes that are served.
     pub(crate) fn all_serving(&self) -> Vec<Arc<Attached>> {
-        let ids: Vec<VolumeId> = lock(&self.0.attached).keys().copied().collect();
-        ids.into_iter().filter_map(|id| self.serving(id)).collect()
+        self.all_attached().iter().filter_map(|attached| self.serving(attached.id)).collect()
     }
 
     /// As [`VolumeManager::serving`], for a client or a command: the volume is no longer attached only for repair. Repair
     /// needs no key, but a client does.
-    #[must_use]
-    pub fn claim(&self, id: VolumeId) -> Option<Arc<Attached>> {
-        let is_usable = |attached: &Arc<Attached>| {
-            !attached.is_for_repair() || self.has_key(id) && self.refuse_lost_key(attached).is_ok()
+    fn claim(&self, id: VolumeId) -> Option<Arc<Attached>> {
+        let has_key = |attached: &Attached| {
+            self.keyring().is_none_or(|keyring| keyring.can_open(id))
+                && (self.0.keys.get().is_some() || attached.refuse_lost_key().is_ok())
         };
+        let is_usable = |attached: &Arc<Attached>| !attached.is_for_repair() || has_key(attached);
         self.serving(id).filter(is_usable).filter(|_| !self.view().is_trashed(id))?;
         let claim =
             |attached: &Arc<Attached>| (Arc::clone(attached), attached.for_repair.swap(false, Ordering::Relaxed));
-        let (attached, was_for_repair) = lock(&self.0.attached).get(&id).map(claim)?;
+        let (attached, was_for_repair) = self.0.attached.lock().get(&id).map(claim)?;
         if was_for_repair {
             self.note_arrival(id);
         }
@@ -593,36 +517,24 @@ impl VolumeManager {
     /// # Errors
     /// As [`VolumeManager::detach`].
     pub async fn end_repair(&self, id: VolumeId) -> Result<bool, ClusterError> {
-        let _busy = self.0.busy.read().await;
-        let _guard = self.lock_of(id).lock_owned().await;
-        let for_repair = {
-            let mut attached = lock(&self.0.attached);
-            attached.get(&id).is_some_and(|attached| attached.is_for_repair()).then(|| attached.remove(&id)).flatten()
-        };
-        let Some(attached) = for_repair else { return Ok(false) };
-        self.hand_over(&attached).await.map(|()| true)
+        self.detach_if(id, Attached::is_for_repair).await
     }
 
     /// Removes a volume without closing it, for example because it has another owner.
     pub fn evict(&self, id: VolumeId) -> Option<Arc<Attached>> {
-        lock(&self.0.attached).remove(&id)
-    }
-
-    /// Changes whenever a volume was attached, or claimed from repair.
-    pub fn arrivals(&self) -> watch::Receiver<u64> {
-        self.0.arrivals.subscribe()
+        self.0.attached.lock().remove(&id)
     }
 
     /// The status of every attached volume.
     pub fn statuses(&self) -> BTreeMap<VolumeId, VolumeStatus> {
-        let attached = lock(&self.0.attached);
+        let attached = self.0.attached.lock();
         attached.iter().map(|(&id, attached)| (id, attached.volume.status())).collect()
     }
 
     /// Applies the new name of a volume.
     pub fn renamed(&self, id: VolumeId, name: &str) {
         if let Some(attached) = self.serving(id) {
-            name.clone_into(&mut attached.name.write().expect("name lock"));
+            name.clone_into(&mut attached.name.write());
         }
     }
 
@@ -631,10 +543,16 @@ impl VolumeManager {
     /// # Errors
     /// Those of the engine. The volume is detached nevertheless.
     pub async fn detach(&self, id: VolumeId) -> Result<(), ClusterError> {
+        self.detach_if(id, |_| true).await.map(drop)
+    }
+
+    /// The condition is checked under the lock that a claim takes.
+    async fn detach_if(&self, id: VolumeId, condition: fn(&Attached) -> bool) -> Result<bool, ClusterError> {
         let _busy = self.0.busy.read().await;
         let _guard = self.lock_of(id).lock_owned().await;
-        let Some(attached) = self.evict(id) else { return Ok(()) };
-        self.hand_over(&attached).await
+        let removed = self.0.attached.lock().extract_if(id..=id, |_, attached| condition(attached)).next();
+        let Some((_, attached)) = removed else { return Ok(false) };
+        self.hand_over(&attached).await.map(|()| true)
     }
 
     /// Retires a volume's register and frees its data on the online nodes; the others free it when they return. The volume
@@ -652,23 +570,20 @@ impl VolumeManager {
         let view = self.view();
         let pools: Vec<PoolId> = view.volume(id).into_iter().flat_map(|volume| view.pools_of(volume)).collect();
         // Before the lock: a takeover that waits for offline nodes holds that until it finds the volume deleted.
-        let retired = self.retire_register(id, condition).await?;
+        let registers = RegisterClient::new(Arc::clone(&self.0.meta)).between(condition, Vec::new());
+        let (register, token) = (registers.read(id).await?, ChangeToken(self.0.env.random_u128()));
+        let retired =
+            registers.change(id, register.generation, register.version, token, RegisterChange::Retire).await?;
         let _guard = self.lock_of(id).lock_owned().await;
-        if let Some(attached) = lock(&self.0.attached).remove(&id) {
+        if let Some(attached) = self.0.attached.lock().remove(&id) {
             attached.volume.abandon();
         }
         for pool in pools.into_iter().filter_map(|pool| self.0.pools.get(pool)) {
             let view = RegisterView { volume: id, generation: retired.generation, set: None, deleted: true };
             pool.registered(view).await?;
         }
-        lock(&self.0.locks).remove(&id);
+        self.0.locks.lock().remove(&id);
         Ok(())
-    }
-
-    async fn retire_register(&self, id: VolumeId, condition: Vec<Command>) -> Result<Register, RegisterError> {
-        let registers = RegisterClient::new(Arc::clone(&self.0.meta)).between(condition, Vec::new());
-        let (register, token) = (registers.read(id).await?, ChangeToken(self.0.env.random_u128()));
-        registers.change(id, register.generation, register.version, token, RegisterChange::Retire).await
     }
 
     /// Fails the writes that wait for free space, before a shutdown. Their clients retry at the next owner.

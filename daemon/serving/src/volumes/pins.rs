@@ -1,12 +1,11 @@
 //! Protects new pins from being released before the metadata has given them a snapshot name (docs/design/index.md#snapshots).
 
-use crate::lock;
 use raft_meta::MetaState;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::VolumeId;
 
 /// How long a new pin waits for its name.
@@ -28,13 +27,13 @@ impl Pins {
     }
 
     fn spare(&self, roots: &[u64], now: Moment) {
-        lock(&self.spared).extend(roots.iter().map(|&root| (root, now.after(NAMED_WITHIN))));
+        self.spared.lock().extend(roots.iter().map(|&root| (root, now.after(NAMED_WITHIN))));
     }
 
     /// The roots to release now, which are not returned again for a while, and when to check next.
     pub fn take_unneeded(&self, view: &MetaState, volume: VolumeId, now: Moment) -> (Vec<u64>, Option<Moment>) {
         let mut roots = view.unneeded_pins(volume);
-        let mut spared = lock(&self.spared);
+        let mut spared = self.spared.lock();
         // A pin that has its name needs no protection: when the snapshot is deleted, it is released at once.
         spared.retain(|root, until| *until > now && !view.snapshots_of(volume).any(|(named, ..)| named == *root));
         if roots.is_empty() || self.in_progress.load(Ordering::SeqCst) > 0 {
@@ -44,7 +43,7 @@ impl Pins {
         roots.retain(|root| !spared.contains_key(root));
         drop(spared);
         self.spare(&roots, now);
-        (roots, lock(&self.spared).values().min().copied())
+        (roots, self.spared.lock().values().min().copied())
     }
 }
 
@@ -53,7 +52,7 @@ pub(crate) struct Pinning(Arc<Pins>);
 
 impl Pinning {
     /// The pin exists, and will soon have a name.
-    pub fn end(self, root: u64, now: Moment) {
+    pub fn end(&self, root: u64, now: Moment) {
         self.0.spare(&[root], now);
     }
 }

@@ -2,7 +2,6 @@
 
 use super::outage;
 use crate::guard::Guard;
-use crate::lock;
 use crate::power_cut::Witness;
 use lsm_block::Registers;
 use lsm_block::store::Outage;
@@ -10,9 +9,9 @@ use raft_meta::{
     Batch, ClientId, Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand, Transaction,
 };
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
-use xsan_env::Env;
+use std::sync::Arc;
 use xsan_env::runtime::BoxFuture;
+use xsan_env::{Env, Mutex};
 use xsan_pool::{HomeStore, Pools};
 use xsan_types::{
     ChangeToken, CheckpointRef, Generation, NodeId, Register, RegisterChange, RegisterError, SetMember, VolumeId,
@@ -118,7 +117,7 @@ impl Registers for MetaRegisters {
         Box::pin(async move {
             let Some(witness) = witness else { return Outage::default() };
             let (outage, nodes) = outage::assess(&env, &witness, &view, volume, &members).await;
-            *lock(&lost_power) = nodes;
+            *lost_power.lock() = nodes;
             outage
         })
     }
@@ -127,7 +126,7 @@ impl Registers for MetaRegisters {
         let command = Command::Safeguard(SafeguardCommand::MarkSuspect { volume, reason: reason.to_owned() });
         // A client that has kept running would continue without writes that were acknowledged to it.
         let (view, mut fences) = (self.meta.view(), Transaction::default());
-        fences.fence(&view, volume, outage::survivors(&view, volume, &lock(&self.lost_power)).map(ClientId::fence));
+        fences.fence(&view, volume, outage::survivors(&view, volume, &self.lost_power.lock()).map(ClientId::fence));
         let answer = self.meta.propose(Batch::from_iter([command, fences.into()]).into());
         Box::pin(async move {
             match answer.await {
@@ -145,26 +144,26 @@ mod tests {
 
     use super::*;
     use lsm_block::SegmentStore;
-    use raft_meta::{AckPolicy, HomeCommand, Name, NodeState, Outcome};
+    use raft_meta::{AckPolicy, HomeCommand, Outcome};
     use tokio::sync::watch;
     use xsan_env::BufPool;
     use xsan_env::os::OsRuntime;
     use xsan_pool::{Pool, PoolConfig, PoolView};
-    use xsan_types::{ClusterId, DeviceId, PoolId, Scheme};
+    use xsan_types::{PoolId, Scheme};
 
     /// A replica without a disk.
     struct Meta(Mutex<MetaState>);
 
     impl Consensus for Meta {
         fn propose(&self, command: Command) -> BoxFuture<'static, Result<Outcome, MetaError>> {
-            let outcome = self.0.lock().expect("state lock").apply(&command);
+            let outcome = self.0.lock().apply(&command);
             Box::pin(async move { outcome })
         }
         fn read_barrier(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
             Box::pin(async { Ok(0) })
         }
         fn view(&self) -> Arc<MetaState> {
-            Arc::new(self.0.lock().expect("state lock").clone())
+            Arc::new(self.0.lock().clone())
         }
         fn subscribe(&self) -> watch::Receiver<u64> {
             watch::Sender::new(0).subscribe()
@@ -172,10 +171,6 @@ mod tests {
         fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
             self.read_barrier()
         }
-    }
-
-    fn name(text: &str) -> Name {
-        text.parse().expect("a name")
     }
 
     fn pool(number: u32, view: &MetaState) -> Arc<Pool> {
@@ -187,23 +182,13 @@ mod tests {
 
     #[tokio::test]
     async fn who_takes_a_volume_over_places_nothing_in_a_pool_that_it_has_left() {
-        let mut state = MetaState::new(ClusterId(1), true);
-        let (node, device) = (NodeId(1), DeviceId(1));
-        let mut commands = vec![
-            Command::AddNode { name: name("n1"), host: name("h1"), rack: None, zone: None },
-            Command::AddDevice { device, node, capacity: 1 << 30 },
-            Command::SetNodeState { node, state: NodeState::Up },
-        ];
+        let mut state = crate::testing::cluster(1, "replica(1)");
         let (scheme, ack) = (Scheme::replica(1).expect("a scheme"), AckPolicy::Replicated);
-        commands.extend(["a", "b", "c"].map(|pool| Command::CreatePool {
-            name: name(pool),
-            scheme,
-            failure_domain: None,
-            pg_count: Some(1),
-            ack,
-        }));
-        commands.push(Command::CreateVolume { name: name("vm1"), pool: PoolId(1), size: 4096, ack: None });
-        commands.iter().for_each(|command| drop(state.apply(command).expect("applied")));
+        for name in ["b", "c"].map(|name| name.parse().expect("a name")) {
+            state
+                .apply(&Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(1), ack })
+                .expect("a pool");
+        }
         let (volume, before) = (VolumeId(1), state.clone());
 
         let meta: Arc<dyn Consensus> = Arc::new(Meta(Mutex::new(state)));

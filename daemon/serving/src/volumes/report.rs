@@ -1,17 +1,16 @@
 //! What this process reports about the volumes that it serves.
 
 use super::VolumeManager;
-use crate::lock;
 use lsm_block::StoreError;
 use lsm_block::volume::{FREEING_SPACE, Health, VolumeStatus};
 use std::sync::Arc;
-use xsan_cluster::report::{NodeReport, ServedVolumes, VolumeReport, WaitCause, volume_report};
+use xsan_cluster::report::{NodeReport, ServedVolumes, WaitCause, volume_report};
 use xsan_types::VolumeId;
 
 impl VolumeManager {
     /// Adds what this process knows of one volume, which it need not serve.
     pub(crate) fn report_one(&self, report: &mut NodeReport, id: VolumeId, clients: usize) {
-        let attached = lock(&self.0.attached).get(&id).cloned();
+        let attached = self.0.attached.lock().get(&id).cloned();
         if let Some(attached) = attached {
             self.report_served(report, id, &attached.volume.status(), clients);
         }
@@ -23,20 +22,19 @@ impl VolumeManager {
     /// Whether the volume is being opened or closed here. An operation that holds or awaits its lock has a reference to it.
     fn is_in_transition(&self, id: VolumeId) -> bool {
         let is_closing = *self.0.closing.borrow();
-        lock(&self.0.locks).get(&id).is_some_and(|held| is_closing || Arc::strong_count(held) > 1)
+        self.0.locks.lock().get(&id).is_some_and(|held| is_closing || Arc::strong_count(held) > 1)
     }
 
     fn report_served(&self, report: &mut NodeReport, id: VolumeId, status: &VolumeStatus, clients: usize) {
         report.counters.guest_read_bytes += status.counters.read_bytes;
         report.counters.guest_write_bytes += status.counters.write_bytes;
-        let attached = self.serving(id);
-        let is_idle_repair = attached.as_ref().is_some_and(|attached| attached.is_for_repair());
-        let latency_us = attached.as_ref().map(|one| one.latency.report(&one.qos)).unwrap_or_default();
-        let reservation_missed = attached.as_ref().is_some_and(|attached| attached.qos.is_missed());
-        let exceeds_quota =
-            attached.as_ref().is_some_and(|one| one.limits.has_refused(one.volume.live_bytes(), one.quota()));
         let mut base = volume_report(status, clients);
-        if let Some(attached) = &attached {
+        if let Some(attached) = self.serving(id) {
+            base.is_idle_repair = attached.is_for_repair();
+            base.latency_us = attached.latency.report(&attached.qos);
+            base.reservation_missed = attached.qos.is_missed();
+            base.exceeds_quota = attached.limits.has_refused(attached.volume.live_bytes(), attached.quota());
+            base.home_move = attached.migration_report();
             base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));
             // The engine knows only that devices are full. Whether a write is refused is decided here.
             base.is_refused = attached.is_refused();
@@ -48,11 +46,7 @@ impl VolumeManager {
                 base.wait_for(WaitCause::Reclaiming, outage.unwrap_or(FREEING_SPACE));
             }
         }
-        let home_move = attached.and_then(|attached| attached.migration_report(self.now()));
-        report.volumes.insert(
-            id,
-            VolumeReport { is_idle_repair, latency_us, reservation_missed, exceeds_quota, home_move, ..base },
-        );
+        report.volumes.insert(id, base);
     }
 }
 
@@ -61,10 +55,12 @@ impl ServedVolumes for VolumeManager {
         for (id, status) in self.statuses() {
             self.report_served(report, id, &status, clients(id));
         }
-        let used: Vec<VolumeId> = lock(&self.0.locks).keys().copied().collect();
+        let used: Vec<VolumeId> = self.0.locks.lock().keys().copied().collect();
         report.in_transition = used.into_iter().filter(|id| self.is_in_transition(*id)).collect();
         report.take_overs_waiting = self.take_overs_waiting();
-        report.findings = self.all_findings();
-        report.growths = self.growth_reports();
+        let served = self.all_attached();
+        report.findings = self.0.findings.retained(&self.view());
+        report.findings.extend(served.iter().map(|attached| self.0.findings.of(attached, false)));
+        report.growths = self.0.growths.reported(self.env().now());
     }
 }

@@ -4,7 +4,6 @@ use super::budgets::{Admitted, BudgetRequest, PoolBudget};
 use super::capacity::Adding;
 use super::turns::Kind;
 use super::{Attached, Inner, VolumeManager};
-use crate::lock;
 use lsm_block::volume::SpaceQuery;
 use lsm_block::{SegmentStore, VolumeError};
 use raft_meta::format::SPACE_SINCE;
@@ -44,7 +43,7 @@ impl VolumeManager {
             .filter(|_| revokes_budgets)
             .filter_map(|pool| self.0.budgets.of(*pool))
             .for_each(|budget| budget.revoke());
-        let attached: Vec<Arc<Attached>> = lock(&self.0.attached).values().cloned().collect();
+        let attached: Vec<Arc<Attached>> = self.0.attached.lock().values().cloned().collect();
         for attached in attached.iter().filter(|attached| neighbors.contains(&attached.pool())) {
             attached.volume.reclaim();
         }
@@ -54,7 +53,7 @@ impl VolumeManager {
 impl Attached {
     /// Whether a write was refused lately, and no new data was admitted since.
     pub(super) fn is_refused(&self) -> bool {
-        lock(&self.refused_at).is_some_and(|at| self.env.now().since(at) < REFUSAL_REPORTED_FOR)
+        self.refused_at.lock().is_some_and(|at| self.env.now().since(at) < REFUSAL_REPORTED_FOR)
     }
 
     /// Whether its writes wait, and may have to until offline devices return.
@@ -103,7 +102,7 @@ impl Attached {
     }
 
     fn refuse(&self) -> VolumeError {
-        *lock(&self.refused_at) = Some(self.env.now());
+        *self.refused_at.lock() = Some(self.env.now());
         self.note_failure();
         VolumeError::NoSpace
     }
@@ -199,7 +198,7 @@ pub(super) async fn write<F: Future<Output = Result<(), VolumeError>>>(
         outcome => outcome,
     };
     if outcome.is_ok() && admitted.is_some() {
-        *lock(&attached.refused_at) = None;
+        *attached.refused_at.lock() = None;
     }
     outcome
 }

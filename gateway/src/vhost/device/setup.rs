@@ -52,6 +52,10 @@ mod feature {
 /// requests that are kept, memory regions one by one.
 const PROTOCOL_FEATURES: u64 = 1 | 1 << 3 | 1 << 5 | 1 << 9 | 1 << 12 | 1 << 15;
 
+fn file_of(request: &str, mut files: Vec<SharedFile>) -> Result<SharedFile, End> {
+    files.pop().ok_or_else(|| End::Broken(format!("{request} carried no file descriptor")))
+}
+
 impl Device {
     pub(super) fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         let Incoming { bytes, files } = &mut self.incoming;
@@ -62,10 +66,7 @@ impl Device {
             bytes.resize(wanted, 0);
             // Exactly what is missing: the files of the next message come with its first byte.
             let read = self.stream.poll_read_with_files(context, &mut bytes[have..], files);
-            let count = match &read {
-                Poll::Ready(Ok(count)) => *count,
-                _ => 0,
-            };
+            let count = if let Poll::Ready(Ok(count)) = read { count } else { 0 };
             bytes.truncate(have + count);
             files.truncate(FILES_MAX);
             return match read {
@@ -121,19 +122,13 @@ impl Device {
             }
             Request::SetProtocolFeatures(features) => self.protocol_features = features,
             Request::SetMemory(regions) => self.ram = Ram::new(regions, files).map_err(End::Broken)?,
-            Request::AddRegion(region) => {
-                let file =
-                    files.pop().ok_or_else(|| End::Broken("ADD_MEM_REG carried no file descriptor".to_owned()))?;
-                self.ram.add(region, file).map_err(End::Broken)?;
-            }
+            Request::AddRegion(region) => self.ram.add(region, file_of("ADD_MEM_REG", files)?).map_err(End::Broken)?,
             Request::RemoveRegion(region) => {
                 self.ram.remove(region).map_err(End::Broken)?;
                 self.release_timer = Some(self.shared.env.sleep(REMOVED_USABLE_FOR));
             }
             Request::SetTracking(reported) => {
-                let file =
-                    files.pop().ok_or_else(|| End::Broken("SET_INFLIGHT_FD carried no file descriptor".to_owned()))?;
-                self.kept = Some(Kept::open(reported, file)?);
+                self.kept = Some(Kept::open(reported, file_of("SET_INFLIGHT_FD", files)?)?)
             }
             Request::SetQueueSize { queue, size } => self.ring(queue)?.size = u16::try_from(size).unwrap_or(0),
             Request::SetQueuePlace { queue, descriptors, used, available } => {
@@ -144,7 +139,7 @@ impl Device {
                 self.ring(queue)?.call = files.pop().filter(|_| has_file).map(Signal::new).transpose()?;
                 self.ring(queue)?.repeat_interrupt();
             }
-            Request::SetKick { queue, .. } => {
+            Request::SetKick { queue } => {
                 let file = files.pop().ok_or_else(|| {
                     End::Broken("SET_VRING_KICK carried no file descriptor; polling is not supported".to_owned())
                 })?;
@@ -207,11 +202,10 @@ impl Device {
         let place = Place { descriptors: inside(descriptors)?, available: inside(available)?, used: inside(used)? };
         let mut queue = Queue::new(&self.ram, place, ring.size, by_index, ring.next)?;
         let (mut tracked, mut again) = (None, Vec::new());
-        if let Some((found, under_way)) =
-            self.kept.as_ref().and_then(|kept| kept.queue(at, ring.size, queue.next_used()))
+        if let Some((found, under_way)) = self.kept.as_ref().and_then(|kept| kept.queue(at, ring.size, queue.next_used))
         {
             // QEMU does not know what the process before this one had taken.
-            queue.set_next_available(queue.next_used().wrapping_add(under_way.len() as u16));
+            queue.next_available = queue.next_used.wrapping_add(under_way.len() as u16);
             (tracked, again) = (Some(found), under_way);
         }
         ring.running =
@@ -236,7 +230,7 @@ impl Device {
             return Ok(false);
         }
         if let Some(running) = ring.running.take() {
-            ring.next = running.queue.next_available();
+            ring.next = running.queue.next_available;
         }
         ring.kick = None;
         let next = ring.next;
