@@ -106,8 +106,6 @@ pub struct Allowance {
 impl Allowance {
     /// What the smallest reserves hold, for a host that has no budget yet.
     pub const UNKNOWN: Self = Self { bytes: OPEN_SEGMENT_BYTES, turns: Some(2) };
-    /// Without a limit.
-    pub const UNLIMITED: Self = Self { bytes: u64::MAX, turns: None };
 }
 
 impl Unsealed {

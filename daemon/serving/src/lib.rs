@@ -9,7 +9,7 @@
 //! | [`cold_tier`] | the buckets of pools |
 //! | [`power_cut`] | proves which hosts have lost power together |
 //! | [`lease`], `guard` | stop operations whose caller has left, and their steps in flight |
-//! | [`volumes`] | attaches and detaches volumes in this process |
+//! | [`volumes`] | attaches and detaches volumes in this process, and admits their writes |
 //! | [`cold_scrub`] | verifies the objects of cold tiers |
 //! | [`pools`] | opens pools, and keeps their maps current |
 //! | `incomplete` | keeps guests away from volumes that are being imported |

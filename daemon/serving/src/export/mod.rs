@@ -4,7 +4,7 @@ pub(crate) mod cold;
 pub mod snapshot;
 
 use self::snapshot::snapshot_info;
-use crate::volumes::{Attached, capacity};
+use crate::volumes::Attached;
 use futures::TryFutureExt;
 use lsm_block::index::StatusRun;
 use lsm_block::{Piece, VolumeError};
@@ -12,6 +12,7 @@ use raft_meta::MetaState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
 use xsan_gateway::{Export, ExportError, ExportInfo, Outcome, ReadPiece, StatusExtent, Transport};
@@ -19,6 +20,9 @@ use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
 /// Largest payload of one request: what every NBD client may send (32 MiB).
 const PAYLOAD_BYTES_MAX: u32 = 32 << 20;
+
+/// How often a request checks whether the waiting writes of its volume still take too much memory.
+const BACKLOG_CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// One client's session on a volume.
 pub struct VolumeExport {
@@ -159,7 +163,9 @@ impl Export for VolumeExport {
         }
         let attached = Arc::clone(&self.attached);
         Some(Box::pin(async move {
-            attached.wait_for_backlog().await;
+            while attached.is_backlogged() {
+                attached.env.sleep(BACKLOG_CHECK_EVERY).await;
+            }
             if let Some(turn) = attached.admit(bytes) {
                 turn.await;
             }
@@ -191,14 +197,12 @@ impl Export for VolumeExport {
             let bytes = data.len() as u64;
             let mut in_flight = attached.qos.begin(bytes);
             async move {
-                let (began, stalls) = (attached.env.now(), attached.limits.stalls.load(Ordering::Relaxed));
-                let mut write = std::pin::pin!(capacity::write(Arc::clone(&attached), offset, data, fua, client_left));
+                let (began, stalls) = (attached.env.now(), attached.stalls());
+                let mut write = std::pin::pin!(attached.write(offset, data, fua, &client_left));
                 let written = std::future::poll_fn(|context| {
                     let outcome = write.as_mut().poll(context);
                     // A full pool must not affect the tenants of others.
-                    if matches!(outcome, Poll::Ready(Err(_)))
-                        || attached.limits.stalls.load(Ordering::Relaxed) != stalls
-                    {
+                    if matches!(outcome, Poll::Ready(Err(_))) || attached.stalls() != stalls {
                         in_flight.leave_isolation();
                     }
                     outcome
@@ -214,13 +218,13 @@ impl Export for VolumeExport {
 
     fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
         let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
-        self.logged("trim", capacity::trim(attached, offset, length, fua, client_left))
+        self.logged("trim", async move { attached.trim(offset, length, fua, &client_left).await })
     }
 
     fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> Outcome<()> {
         let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
-        self.after_partial_blocks("zero", offset, length, move || {
-            capacity::zero(attached, offset, length, fua, client_left)
+        self.after_partial_blocks("zero", offset, length, move || async move {
+            attached.zero(offset, length, fua, &client_left).await
         })
     }
 

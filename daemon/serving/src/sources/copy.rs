@@ -3,7 +3,7 @@
 use super::FetchState;
 use super::link::{Link, REOPEN_AFTER};
 use super::pace::{BLOCKS_MIN, Pace, READS};
-use crate::volumes::{Attached, capacity};
+use crate::volumes::Attached;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use lsm_block::{Piece, VolumeError};
 use std::ops::Range;
@@ -227,7 +227,7 @@ impl Copy {
             self.pace.lock().note(blocks.end - blocks.start, env.now().since(began), is_shared);
             Buf::copied(&bytes)
         };
-        capacity::fill(&self.attached, first.start, &data).await?;
+        self.attached.fill(first.start, &data).await?;
         Ok((blocks, None))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::link::{Link, REOPEN_AFTER};
 use super::{Sources, copy};
-use crate::volumes::{Attached, capacity};
+use crate::volumes::Attached;
 use lsm_block::VolumeError;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -105,7 +105,7 @@ impl Fetch {
             let (attached, data) = (Arc::clone(&attached), data.clone());
             drop(env.spawn("store fetched blocks", async move {
                 // The copy reports what keeps it from storing them.
-                let _ = capacity::fill(&attached, blocks.start, &data).await;
+                let _ = attached.fill(blocks.start, &data).await;
                 drop(permit);
             }));
         }

@@ -1,19 +1,17 @@
 //! One attached volume: its engine, and the state that this process keeps for it.
 
 use super::Inner;
-use super::budgets::Budgets;
-use super::capacity::Limits;
+use super::admission::{Account, Ledger};
 use super::cold_losses::Recorded;
 use super::encryption::VolumeKeys;
 use super::loss_check::LossCheck;
 use super::migration::Migration;
 use super::pins::Pins;
-use super::turns::OwnTurns;
 use crate::qos::VolumeQos;
 use crate::qos::latency::Latency;
 use crate::qos::throttle::{Rates, Throttle};
-use lsm_block::{SegmentStore, Volume, VolumeError};
-use raft_meta::{Consensus, OnFull};
+use lsm_block::{SegmentStore, Volume};
+use raft_meta::Consensus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -21,7 +19,7 @@ use xsan_cluster::ClusterError;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Mutex, RwLock, TaskHandle};
 use xsan_pool::HomeStore;
-use xsan_types::{BLOCK_BYTES, CheckpointRef, PoolId, VolumeId};
+use xsan_types::{CheckpointRef, PoolId, VolumeId};
 
 /// How often a throttled request checks whether the rate limits have changed.
 const RECHECK_EVERY: Duration = Duration::from_millis(250);
@@ -54,11 +52,8 @@ pub struct Attached {
     pub(super) store: Arc<HomeStore>,
     pub(super) migration: Migration,
     pub(super) keys: Arc<VolumeKeys>,
-    pub(crate) limits: Limits,
-    pub(super) budgets: Arc<Budgets>,
-    /// When a write was last refused because its pool is full.
-    pub(super) refused_at: Mutex<Option<Moment>>,
-    pub(super) turns: OwnTurns,
+    pub(super) account: Account,
+    pub(super) ledger: Arc<Ledger>,
     pub(super) cold_losses: Recorded,
     pub(super) loss_check: LossCheck,
     pub(super) name: RwLock<String>,
@@ -87,7 +82,6 @@ impl Attached {
         for_repair: bool,
     ) -> Self {
         volume.report_activity(Arc::clone(&manager.changes.is_active));
-        volume.ask_for_space_with(super::space::ample_space_query(manager, record.id, &store));
         Self {
             is_active: Arc::clone(&manager.changes.is_active),
             id: record.id,
@@ -105,10 +99,8 @@ impl Attached {
             migration: Migration::default(),
             cold_losses: Recorded::default(),
             loss_check: LossCheck::default(),
-            limits: Limits::new(&manager.env, &manager.waiting),
-            budgets: Arc::clone(&manager.budgets),
-            refused_at: Mutex::default(),
-            turns: OwnTurns::default(),
+            account: Account::default(),
+            ledger: Arc::clone(&manager.ledger),
             name: RwLock::new(record.name.to_string()),
             for_repair: AtomicBool::new(for_repair),
             throttle: Mutex::default(),
@@ -174,22 +166,6 @@ impl Attached {
     /// Whether some of its data, or of the data that it shares with a parent, may be in a cold tier or a source.
     pub(crate) fn may_read_external_data(&self) -> bool {
         super::may_read_cold_data(&self.meta.view(), self.id) || self.volume.needs_source()
-    }
-
-    /// What happens to its writes while its pool is full.
-    pub fn on_full(&self) -> OnFull {
-        self.meta.view().on_full(self.pool())
-    }
-
-    /// The limit on its live data, in bytes.
-    pub fn quota(&self) -> Option<u64> {
-        self.meta.view().quota(self.id)
-    }
-
-    /// The size of the blocks in a range that hold no data, which a write would add to the live data.
-    pub(super) async fn unallocated_bytes(&self, offset: u64, length: u64) -> Result<u64, VolumeError> {
-        let runs = self.volume.allocation(offset, length, usize::MAX).await?;
-        Ok(runs.iter().filter(|run| run.hole).map(|run| run.blocks * BLOCK_BYTES).sum())
     }
 
     /// Its current name.

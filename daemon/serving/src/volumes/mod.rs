@@ -1,9 +1,8 @@
 //! The volumes that this process has attached. A volume is attached for its first client, shared by all of them, and closed
 //! cleanly when the process stops.
 
+mod admission;
 mod attached;
-mod budgets;
-pub mod capacity;
 mod changes;
 mod closing;
 mod cold_losses;
@@ -15,16 +14,13 @@ mod outage;
 pub(crate) mod pins;
 mod registers;
 mod report;
-mod space;
-mod turns;
 
+pub use self::admission::BudgetRequest;
 pub use self::attached::Attached;
-pub use self::budgets::BudgetRequest;
 pub(crate) use self::changes::VolumeCursor;
 pub(crate) use self::registers::TakeCondition;
 
-use self::budgets::Budgets;
-use self::capacity::WaitingWrites;
+use self::admission::Ledger;
 use self::encryption::VolumeKeys;
 use self::findings::Findings;
 use self::registers::{MetaRegisters, follow_pool};
@@ -108,8 +104,7 @@ struct Inner {
     changes: changes::Changes,
     findings: Findings,
     growths: Growths,
-    waiting: Arc<WaitingWrites>,
-    budgets: Arc<Budgets>,
+    ledger: Arc<Ledger>,
     qos: Arc<Qos>,
     daemon: OnceLock<Daemon>,
     witness: OnceLock<Arc<crate::power_cut::Witness>>,
@@ -142,12 +137,10 @@ impl VolumeManager {
         meta: Arc<dyn Consensus>,
         tuning: Tuning,
     ) -> Self {
-        let pools = Pools::default();
         Self(Arc::new(Inner {
             findings: Findings::new(&env, tuning.reconcile_every),
             qos: Qos::new(&env),
-            budgets: Arc::new(Budgets::new(&env, &meta, &pools)),
-            waiting: Arc::default(),
+            ledger: Arc::new(Ledger::new()),
             env,
             buffers,
             cache,
@@ -155,7 +148,7 @@ impl VolumeManager {
             memory,
             meta,
             tuning,
-            pools,
+            pools: Pools::default(),
             attached: Mutex::new(BTreeMap::new()),
             locks: Mutex::new(BTreeMap::new()),
             takeovers: Mutex::default(),
@@ -313,6 +306,7 @@ impl VolumeManager {
         };
         tracing::info!(volume = name, took = ?self.0.env.now().since(began), "attached");
         let attached = Arc::new(Attached::new(&self.0, worker, record, store, keys, volume, for_repair));
+        attached.answer_space_queries();
         // The takeover may have revealed that it is encrypted.
         if !for_repair && let Err(error) = self.require_key(&attached).await {
             return self.hand_over(&attached).await.and(Err(error));
@@ -584,11 +578,6 @@ impl VolumeManager {
         }
         self.0.locks.lock().remove(&id);
         Ok(())
-    }
-
-    /// Fails the writes that wait for free space, before a shutdown. Their clients retry at the next owner.
-    pub fn stop_waiting_for_space(&self) {
-        self.0.waiting.end();
     }
 
     /// Completes when [`VolumeManager::close`] has begun.

@@ -33,7 +33,7 @@ impl VolumeManager {
             base.is_idle_repair = attached.is_for_repair();
             base.latency_us = attached.latency.report(&attached.qos);
             base.reservation_missed = attached.qos.is_missed();
-            base.exceeds_quota = attached.limits.has_refused(attached.volume.live_bytes(), attached.quota());
+            base.exceeds_quota = attached.exceeds_quota();
             base.home_move = attached.migration_report();
             base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));
             // The engine knows only that devices are full. Whether a write is refused is decided here.

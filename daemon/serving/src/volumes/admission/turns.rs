@@ -3,6 +3,7 @@
 
 use super::Attached;
 use lsm_block::{SegmentStore, Volume, VolumeError};
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -52,18 +53,12 @@ impl Queue {
     }
 
     async fn acquire(&self, turns: u64) -> Option<OwnedSemaphorePermit> {
-        struct Waiting<'a>(&'a watch::Sender<usize>);
-        impl Drop for Waiting<'_> {
-            fn drop(&mut self) {
-                self.0.send_modify(|count| *count -= 1);
-            }
-        }
         let permits = (u64::from(PERMITS) / turns).max(1) as u32;
         if let Ok(permits) = Arc::clone(&self.permits).try_acquire_many_owned(permits) {
             return Some(permits);
         }
         self.waiting.send_modify(|count| *count += 1);
-        let _waiting = Waiting(&self.waiting);
+        let _waiting = DropGuard::new((), |()| self.waiting.send_modify(|count| *count -= 1));
         Arc::clone(&self.permits).acquire_many_owned(permits).await.ok()
     }
 }
@@ -135,7 +130,7 @@ impl Turns {
 
     /// One of so many `turns`.
     async fn take(&self, attached: &Attached, kind: Kind, turns: u64) -> Option<Arc<Turn>> {
-        let (queue, own, env) = (&self.0[kind as usize], &attached.turns.kinds[kind as usize], &attached.env);
+        let (queue, own, env) = (&self.0[kind as usize], &attached.account.turns.kinds[kind as usize], &attached.env);
         let mut current = own.current.lock().await;
         let is_joined = |turn: &Arc<Turn>| !queue.is_contended() || env.now().since(turn.began) < JOINED_FOR;
         if let Some(turn) = current.upgrade().filter(is_joined) {
@@ -149,7 +144,7 @@ impl Turns {
             env: env.clone(),
             volume: Arc::clone(&attached.volume),
             store: Arc::clone(&attached.store),
-            allowance_bytes: Arc::clone(&attached.turns.allowance_bytes),
+            allowance_bytes: Arc::clone(&attached.account.turns.allowance_bytes),
             is_used: AtomicBool::new(true),
             held: Some(held),
         });
@@ -167,7 +162,7 @@ impl Turns {
         request: impl FnOnce() -> F,
         mut gives_up: impl FnMut() -> Option<VolumeError>,
     ) -> Result<(), VolumeError> {
-        attached.turns.allowance_bytes.store(allowance.bytes, Ordering::Relaxed);
+        attached.account.turns.allowance_bytes.store(allowance.bytes, Ordering::Relaxed);
         let Some(count) = allowance.turns else { return request().await };
         let env = &attached.env;
         // Boxed, because every write would carry its state.

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use xsan_cluster::budget::{Allowance, Budget, Fit, HOST_RATE_MAX, SpaceBudget, Unsealed, Verdict};
-use xsan_env::{Env, Moment, Mutex, MutexGuard};
+use xsan_cluster::reserve::Limit;
+use xsan_env::{Env, Moment, Mutex};
 use xsan_pool::Pools;
-use xsan_types::PoolId;
+use xsan_types::{BLOCK_BYTES, PoolId};
 
 /// The shortest interval between two requests that no write waits for: if half of the share is used, and otherwise.
 const RENEWED_EARLY_AFTER: Duration = Duration::from_millis(100);
@@ -20,6 +21,8 @@ const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
 
 /// A pool has few requests in flight. If the queue is full, further ones wait.
 const REQUESTS_MAX: usize = 64;
+/// How many blocks may wait without a time limit in one process: half of what its gateway admits, so that other requests continue.
+const WAITING_BLOCKS_MAX: usize = (128 << 20) / BLOCK_BYTES as usize;
 
 /// A request for the leader, and where its response goes; `None` if there is none.
 pub type BudgetRequest = (SpaceBudget, oneshot::Sender<Option<Verdict>>);
@@ -78,14 +81,10 @@ impl Share {
 
     /// Whether so many bytes fit without a look at what they overwrite.
     fn has_plenty(&self, bytes: u64) -> bool {
-        match self.budget {
-            Some(budget) => {
-                budget.free_bytes() > 0
-                    && !self.is_revoked
-                    && self.used_bytes() + bytes <= budget.share_bytes(self.hosts) / 4 * 3
-            }
-            None => false,
-        }
+        let is_ample = |budget: Budget| {
+            budget.free_bytes() > 0 && self.used_bytes() + bytes <= budget.share_bytes(self.hosts) / 4 * 3
+        };
+        !self.is_revoked && self.budget.is_some_and(is_ample)
     }
 
     /// Whether the budget covers a write that adds so many bytes. One write may exceed the share, if it is the only one.
@@ -153,21 +152,26 @@ impl Share {
 }
 
 /// A write that counts against the share. Reports include it only when it has ended.
-pub(super) struct Admitted(Arc<PoolBudget>, u64);
+pub(super) struct Charge(Arc<PoolBudget>, u64);
 
-impl Drop for Admitted {
+impl Drop for Charge {
     fn drop(&mut self) {
-        self.0.share().ended_bytes += self.1;
+        self.0.share.lock().ended_bytes += self.1;
     }
 }
 
-pub(super) struct PoolBudget {
-    id: PoolId,
+/// What the budgets of all pools need of their host.
+struct Context {
     env: Env,
     meta: Arc<dyn Consensus>,
     stores: Pools,
     leader: mpsc::Sender<BudgetRequest>,
-    share: Mutex<Share>,
+}
+
+pub(super) struct PoolBudget {
+    id: PoolId,
+    context: Arc<Context>,
+    pub share: Mutex<Share>,
     /// Writes that need a new budget queue here, so that none overtakes another.
     pub queue: tokio::sync::Mutex<()>,
     /// Held by the blocked write that asks for all of them.
@@ -176,114 +180,107 @@ pub(super) struct PoolBudget {
 }
 
 impl PoolBudget {
-    pub fn share(&self) -> MutexGuard<'_, Share> {
-        self.share.lock()
-    }
-
-    /// Admits a write if there is plenty of space, and renews the budget in the background when that is due.
-    pub fn admit_if_plenty(self: &Arc<Self>, bytes: u64) -> Option<Admitted> {
-        let mut share = self.share();
+    /// Charges a write if there is plenty of space, and renews the budget in the background when that is due.
+    pub fn charge_if_plenty(self: &Arc<Self>, bytes: u64) -> Option<Charge> {
+        let mut share = self.share.lock();
         self.renew(&mut share);
-        (share.has_plenty(bytes) && self.queue.try_lock().is_ok()).then(|| self.admit(&mut share, bytes))
+        (share.has_plenty(bytes) && self.queue.try_lock().is_ok()).then(|| self.charge(&mut share, bytes))
     }
 
     pub fn renew_if_due(self: &Arc<Self>) {
-        self.renew(&mut self.share());
+        self.renew(&mut self.share.lock());
     }
 
     fn renew(self: &Arc<Self>, share: &mut Share) {
-        if !share.is_renewing && share.is_renewal_due(self.env.now()) {
+        if !share.is_renewing && share.is_renewal_due(self.context.env.now()) {
             share.is_renewing = true;
             let this = Arc::clone(self);
-            drop(self.env.spawn("renew budget", async move {
+            drop(self.context.env.spawn("renew budget", async move {
                 this.ask(None, None).await;
-                this.share().is_renewing = false;
+                this.share.lock().is_renewing = false;
             }));
         }
     }
 
-    /// Admits a write that adds so many bytes, if the budget covers it.
-    pub fn admit_if_covered(self: &Arc<Self>, bytes: u64, is_overdue: bool) -> Option<Admitted> {
-        let mut share = self.share();
-        share.covers(bytes, is_overdue).then(|| self.admit(&mut share, bytes))
+    /// Charges a write that adds so many bytes, if the budget covers it.
+    pub fn charge_if_covered(self: &Arc<Self>, bytes: u64, is_overdue: bool) -> Option<Charge> {
+        let mut share = self.share.lock();
+        share.covers(bytes, is_overdue).then(|| self.charge(&mut share, bytes))
     }
 
-    fn admit(self: &Arc<Self>, share: &mut Share, bytes: u64) -> Admitted {
+    fn charge(self: &Arc<Self>, share: &mut Share, bytes: u64) -> Charge {
         share.admitted_bytes += bytes;
-        Admitted(Arc::clone(self), bytes)
+        Charge(Arc::clone(self), bytes)
     }
 
     /// Whether the leader says promptly that needed data and reservations take less than half of the limit.
     pub async fn is_half_free(&self) -> bool {
-        let verdict = self.env.timeout(OPTIONAL_WAIT, self.ask(None, None)).await.flatten();
+        let verdict = self.context.env.timeout(OPTIONAL_WAIT, self.ask(None, None)).await.flatten();
         verdict.is_some_and(|Verdict { budget, .. }| budget.most_bytes < budget.limit_bytes / 2)
     }
 
+    /// Whether nothing limits new data: the leader does not respond, and neither its last budget nor a rebuild reserve is used up.
+    pub fn is_unlimited(&self) -> bool {
+        let share = self.share.lock();
+        share.budget.is_none_or(|budget| share.is_unanswered && budget.fit(0) != Fit::Full)
+            && Limit::of(&self.context.meta.view(), self.id).is_none_or(|limit| limit.free_bytes > 0)
+    }
+
     pub fn revoke(&self) {
-        self.share().is_revoked = true;
+        self.share.lock().is_revoked = true;
     }
 
     /// See [`SpaceBudget`].
     pub async fn ask(&self, new_bytes: Option<u64>, blocked_for: Option<Duration>) -> Option<Verdict> {
-        let (asked_at, ended_bytes) = (self.env.now(), self.share().ended_bytes);
+        let (asked_at, ended_bytes) = (self.context.env.now(), self.share.lock().ended_bytes);
         let (sender, response) = oneshot::channel();
         // If the host is stopping, the sender is dropped.
-        drop(self.leader.send((SpaceBudget { pool: self.id, new_bytes, blocked_for }, sender)).await);
+        drop(self.context.leader.send((SpaceBudget { pool: self.id, new_bytes, blocked_for }, sender)).await);
         let verdict = response.await.ok().flatten();
-        if let Some((pool, is_waived)) = self.stores.get(self.id).zip(verdict.and_then(|it| it.waives_stand_ins)) {
+        if let Some((pool, is_waived)) =
+            self.context.stores.get(self.id).zip(verdict.and_then(|it| it.waives_stand_ins))
+        {
             pool.waive_stand_ins(is_waived);
         }
-        let hosts = self.meta.view().hosts.nodes.len();
-        self.share().update(verdict, hosts, asked_at, ended_bytes);
+        let hosts = self.context.meta.view().hosts.nodes.len();
+        self.share.lock().update(verdict, hosts, asked_at, ended_bytes);
         verdict
     }
 }
 
-/// The budgets of all pools.
-pub(super) struct Budgets {
-    env: Env,
-    meta: Arc<dyn Consensus>,
-    stores: Pools,
-    leader: OnceLock<mpsc::Sender<BudgetRequest>>,
+/// The accounts that all volumes of a host share.
+pub(in crate::volumes) struct Ledger {
+    context: OnceLock<Arc<Context>>,
     pools: Mutex<BTreeMap<PoolId, Arc<PoolBudget>>>,
     /// The bytes of all writes that wait for a budget or for the cleaner.
     pub delayed_bytes: AtomicU64,
+    /// Bounds the blocks that wait without a time limit. Further writes fail, and all do once it is closed.
+    pub waiting: Semaphore,
 }
 
-impl Budgets {
-    pub fn new(env: &Env, meta: &Arc<dyn Consensus>, stores: &Pools) -> Self {
-        Self {
+impl Ledger {
+    pub fn new() -> Self {
+        let (context, pools, delayed_bytes) = Default::default();
+        Self { context, pools, delayed_bytes, waiting: Semaphore::new(WAITING_BLOCKS_MAX) }
+    }
+
+    pub fn connect(&self, env: &Env, meta: &Arc<dyn Consensus>, stores: &Pools) -> mpsc::Receiver<BudgetRequest> {
+        let (leader, requests) = mpsc::channel(REQUESTS_MAX);
+        let _ = self.context.set(Arc::new(Context {
             env: env.clone(),
             meta: Arc::clone(meta),
             stores: stores.clone(),
-            leader: OnceLock::new(),
-            pools: Mutex::default(),
-            delayed_bytes: AtomicU64::new(0),
-        }
-    }
-
-    pub fn connect(&self) -> mpsc::Receiver<BudgetRequest> {
-        let (sender, requests) = mpsc::channel(REQUESTS_MAX);
-        let _ = self.leader.set(sender);
+            leader,
+        }));
         requests
     }
 
     /// `None` if nothing passes requests to a leader. Only full devices limit writes then.
-    pub fn of(&self, id: PoolId) -> Option<Arc<PoolBudget>> {
-        let leader = self.leader.get()?;
+    pub(super) fn of(&self, id: PoolId) -> Option<Arc<PoolBudget>> {
+        let context = self.context.get()?;
         let new = || {
             let (share, queue, blocked, turns) = Default::default();
-            Arc::new(PoolBudget {
-                id,
-                env: self.env.clone(),
-                meta: Arc::clone(&self.meta),
-                stores: self.stores.clone(),
-                leader: leader.clone(),
-                share,
-                queue,
-                blocked,
-                turns,
-            })
+            Arc::new(PoolBudget { id, context: Arc::clone(context), share, queue, blocked, turns })
         };
         Some(Arc::clone(self.pools.lock().entry(id).or_insert_with(new)))
     }
