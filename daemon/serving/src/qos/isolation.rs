@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
+use xsan_cluster::rpc::Operation;
 use xsan_env::{Env, Moment, Mutex};
 use xsan_types::{NodeId, PoolId, VolumeId};
 
@@ -41,18 +42,14 @@ pub(crate) struct Isolation {
     env: Env,
     ceiling: AtomicU32,
     state: Mutex<State>,
-    publish: OnceLock<Box<dyn Fn(Ceiling) + Send + Sync>>,
+    /// Where this process publishes its ceiling.
+    pub(super) cluster: OnceLock<xsan_cluster::Member>,
 }
 
 impl Isolation {
     pub(super) fn new(env: &Env) -> Arc<Self> {
         let ceiling = AtomicU32::new(Ceiling::NONE.into());
-        Arc::new(Self { env: env.clone(), ceiling, state: Mutex::default(), publish: OnceLock::new() })
-    }
-
-    /// Sets the function that sends this process's ceiling to the other nodes. Only the first call has an effect.
-    pub(crate) fn publish_with(&self, publish: impl Fn(Ceiling) + Send + Sync + 'static) {
-        let _ = self.publish.set(Box::new(publish));
+        Arc::new(Self { env: env.clone(), ceiling, state: Mutex::default(), cluster: OnceLock::new() })
     }
 
     /// Receives the ceiling of another node.
@@ -96,8 +93,8 @@ impl Isolation {
     async fn watch(self: Arc<Self>) {
         while let Some((own, remote)) = self.update(self.env.now()) {
             // Only the lowest one matters, so the messages do not grow with the square of the hosts.
-            if let Some(publish) = self.publish.get().filter(|_| own <= remote) {
-                publish(own);
+            if let Some(cluster) = self.cluster.get().filter(|_| own <= remote) {
+                cluster.broadcast(Operation::Ceiling, &own);
             }
             self.env.sleep(PUBLISH_EVERY).await;
         }

@@ -22,9 +22,10 @@ use self::pressure::Damper;
 use raft_meta::MetaState;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
+use xsan_cluster::rpc::Operation;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Mutex};
 use xsan_types::{NodeId, VolumeId};
@@ -52,7 +53,6 @@ pub struct Qos {
     env: Env,
     pressure: AtomicU8,
     sources: Mutex<Sources>,
-    publish: OnceLock<Box<dyn Fn(Pressure) + Send + Sync>>,
     totals: latency::Totals,
     pub(crate) isolation: Arc<Isolation>,
 }
@@ -60,8 +60,8 @@ pub struct Qos {
 impl Qos {
     /// Has no pressure yet.
     pub fn new(env: &Env) -> Arc<Self> {
-        let (pressure, sources, publish, totals) = Default::default();
-        Arc::new(Self { env: env.clone(), pressure, sources, publish, totals, isolation: Isolation::new(env) })
+        let (pressure, sources, totals) = Default::default();
+        Arc::new(Self { env: env.clone(), pressure, sources, totals, isolation: Isolation::new(env) })
     }
 
     /// The guest I/O of the process.
@@ -69,9 +69,9 @@ impl Qos {
         &self.totals
     }
 
-    /// Sets the function that sends this process's pressure to the other nodes. Only the first call has an effect.
-    pub fn publish_with(&self, publish: impl Fn(Pressure) + Send + Sync + 'static) {
-        let _ = self.publish.set(Box::new(publish));
+    /// Publishes this process's pressure and ceiling to the other nodes from now on.
+    pub(crate) fn publish_to(&self, cluster: &xsan_cluster::Member) {
+        self.isolation.cluster.get_or_init(|| cluster.clone());
     }
 
     /// Receives the pressure of another node.
@@ -119,8 +119,8 @@ impl Qos {
             let now = self.env.now();
             let (own, continues) = self.update(now);
             let is_due = own != published || own != Pressure::NONE && now.since(published_at) >= PUBLISH_EVERY;
-            if let Some(publish) = self.publish.get().filter(|_| is_due) {
-                publish(own);
+            if let Some(cluster) = self.isolation.cluster.get().filter(|_| is_due) {
+                cluster.broadcast(Operation::Pressure, &own);
                 (published, published_at) = (own, now);
             }
             if !continues {

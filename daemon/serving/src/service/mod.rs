@@ -24,7 +24,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_cluster::announce::Announcer;
 use xsan_cluster::report::{KeptOut, NodeReport, ReportVersion, VersionCounter};
-use xsan_cluster::rpc::Operation;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Mutex;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
@@ -61,10 +60,7 @@ impl Serving {
         dir: &Path,
     ) -> Arc<Self> {
         volumes.findings().load(dir);
-        let others = member.clone();
-        volumes.qos().publish_with(move |pressure| others.broadcast(Operation::Pressure, &pressure));
-        let others = member.clone();
-        volumes.qos().isolation.publish_with(move |ceiling| others.broadcast(Operation::Ceiling, &ceiling));
+        volumes.qos().publish_to(member);
         let (keys, sources) = (Keyring::new(member), Sources::new(member));
         let (keyring, connected) = (Arc::clone(&keys), Arc::clone(&sources));
         volumes.set_daemon(Daemon {
