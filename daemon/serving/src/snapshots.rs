@@ -174,7 +174,7 @@ async fn snapshot_on_schedule(
     if !is_due(&recorded_time().await?) {
         return Ok(());
     }
-    let pin = attached.pin().await?;
+    let pin = attached.pin(volumes.env()).await?;
     // Taken after the pin, so that the content is no newer than the name says.
     let time = recorded_time().await?;
     if !is_due(&time) {

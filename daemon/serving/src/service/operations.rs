@@ -64,7 +64,7 @@ impl Serving {
             let Some(attached) = this.ownership.open_for_peer(volume).await else {
                 return Some(Pinned::of(Err(moved())));
             };
-            Some(Pinned::of(attached.pin().await.map(|pin| pin.segment.number)))
+            Some(Pinned::of(attached.pin(&this.member().env).await.map(|pin| pin.segment.number)))
         });
         handlers.on(self, |this, _, request| async move { this.clients_here(request).await });
         handlers
@@ -224,7 +224,7 @@ impl Serving {
         let attempt = || async {
             let (volume, owner) = self.ownership.locate(name).await?;
             let root = match owner {
-                None => self.open_for_routine(volume).await?.pin().await?.segment.number,
+                None => self.open_for_routine(volume).await?.pin(&self.member().env).await?.segment.number,
                 Some(owner) => self.ownership.call(volume, owner, &Pin { volume }, PIN_FOR).await?.into_result()?,
             };
             Ok(PinId { volume, root })

@@ -115,11 +115,11 @@ impl Attached {
     ///
     /// # Errors
     /// Those of the engine.
-    pub(crate) async fn pin(&self) -> Result<CheckpointRef, ClusterError> {
+    pub async fn pin(&self, env: &Env) -> Result<CheckpointRef, ClusterError> {
         let _turn = self.pinning.lock().await;
         let pinning = self.pins.begin();
         let pin = self.volume.pin().await?;
-        pinning.end(pin.segment.number, self.env.now());
+        pinning.end(pin.segment.number, env.now());
         Ok(pin)
     }
 
