@@ -5,12 +5,13 @@
 
 mod pool;
 
-use crate::runtime::BoxFuture;
+use crate::runtime::{BlockingResult, BlockingWork, BoxFuture, joined};
+use parking_lot::Mutex;
 use pool::{Pool, Task};
-use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::mem::DropGuard;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -20,9 +21,6 @@ pub const THREADS_PER_QUEUE: usize = 4;
 
 /// A thread ends after this time without work.
 const IDLE_FOR: Duration = Duration::from_secs(10);
-
-type Output = Box<dyn Any + Send>;
-type Work = Box<dyn FnOnce() -> Output + Send>;
 
 /// A thread that hangs keeps its entry alive, so asking for the name again adds no threads.
 static BY_NAME: Mutex<BTreeMap<String, Weak<Shared>>> = Mutex::new(BTreeMap::new());
@@ -43,8 +41,8 @@ struct State {
 }
 
 struct Job {
-    work: Work,
-    done: oneshot::Sender<std::thread::Result<Output>>,
+    work: BlockingWork,
+    done: oneshot::Sender<std::thread::Result<BlockingResult>>,
 }
 
 impl Default for Queue {
@@ -66,7 +64,7 @@ impl Queue {
 
     /// The process's queue for a resource that has no owner to keep one, such as a path or a host name.
     pub fn named(name: &str) -> Self {
-        let mut all = BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = BY_NAME.lock();
         all.retain(|_, queue| queue.strong_count() > 0);
         all.get(name).and_then(Weak::upgrade).map(Self).unwrap_or_else(|| {
             let queue = Self::default();
@@ -77,9 +75,9 @@ impl Queue {
 
     /// Runs `work` on one of `threads`, unless the future is dropped before its turn. The future need not be polled for the queue to
     /// advance, which a semaphore would require.
-    pub(crate) fn run(&self, threads: &Threads, work: Work) -> BoxFuture<'static, Output> {
+    pub(crate) fn run(&self, threads: &Threads, work: BlockingWork) -> BoxFuture<'static, BlockingResult> {
         let (job, outcome) = Job::new(work);
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         // Callers of a resource that hangs give up in the order in which they came.
         let abandoned = state.jobs.iter().take_while(|job| job.done.is_closed()).count();
         let abandoned: Vec<Job> = state.jobs.drain(..abandoned).collect();
@@ -89,31 +87,18 @@ impl Queue {
         drop(state);
         drop(abandoned);
         if needs_thread {
-            let thread = Thread(Some(Arc::clone(&self.0)));
-            threads.start(Box::new(move |release| thread.serve(release)));
+            // A runtime that is shutting down drops it without running it.
+            let unstarted = DropGuard::new(Arc::clone(&self.0), |shared| shared.state.lock().threads -= 1);
+            threads.start(Box::new(move |release| DropGuard::dismiss(unstarted).serve(release)));
         }
         outcome
     }
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 impl Job {
-    fn new(work: Work) -> (Self, BoxFuture<'static, Output>) {
+    fn new(work: BlockingWork) -> (Self, BoxFuture<'static, BlockingResult>) {
         let (done, outcome) = oneshot::channel();
-        let job = Self { work, done };
-        let outcome = async move {
-            match outcome.await {
-                Ok(outcome) => outcome.unwrap_or_else(|panic| resume_unwind(panic)),
-                // The runtime is shutting down, and drops the caller too.
-                Err(_) => std::future::pending().await,
-            }
-        };
-        (job, Box::pin(outcome))
+        (Self { work, done }, Box::pin(joined(outcome)))
     }
 
     fn run(self, before_announcing: &dyn Fn()) {
@@ -123,14 +108,11 @@ impl Job {
     }
 }
 
-/// Counts as a thread of the queue until it has served it, or until its runtime drops it without running it.
-struct Thread(Option<Arc<Shared>>);
-
-impl Thread {
-    fn serve(mut self, release: &dyn Fn()) {
-        let Some(shared) = self.0.take() else { return };
+impl Shared {
+    /// Runs jobs on the calling thread until none is left.
+    fn serve(&self, release: &dyn Fn()) {
         loop {
-            let mut state = shared.state();
+            let mut state = self.state.lock();
             let Some(job) = state.jobs.pop_front() else {
                 state.threads -= 1;
                 return release();
@@ -139,14 +121,6 @@ impl Thread {
             if !job.done.is_closed() {
                 job.run(&|| {});
             }
-        }
-    }
-}
-
-impl Drop for Thread {
-    fn drop(&mut self) {
-        if let Some(shared) = &self.0 {
-            shared.state().threads -= 1;
         }
     }
 }
@@ -168,7 +142,7 @@ impl Threads {
     }
 
     /// Runs `work` at once, and to its end even if the future is dropped.
-    pub(crate) fn run(&self, work: Work) -> BoxFuture<'static, Output> {
+    pub(crate) fn run(&self, work: BlockingWork) -> BoxFuture<'static, BlockingResult> {
         let (job, outcome) = Job::new(work);
         self.start(Box::new(move |release| job.run(release)));
         outcome
@@ -214,7 +188,7 @@ mod tests {
         let again = Queue::named("hung");
         let mut last = Box::pin(env.blocking_in(&again, || 8));
         assert!((&mut last).now_or_never().is_none());
-        assert_eq!(hung.0.state().jobs.len(), 1, "abandoned work does not pile up");
+        assert_eq!(hung.0.state.lock().jobs.len(), 1, "abandoned work does not pile up");
         drop(closed);
         assert_eq!(last.await, 8);
         assert_eq!(STARTED.load(Ordering::Relaxed), THREADS_PER_QUEUE);

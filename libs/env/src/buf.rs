@@ -9,7 +9,7 @@
 use crate::runtime::Env;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::fmt;
-use std::ops::{Bound, Deref, DerefMut, RangeBounds};
+use std::ops::{Deref, DerefMut, RangeBounds};
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -316,23 +316,19 @@ impl Buf {
         buf.freeze()
     }
 
+    /// A heap copy of all pieces in a row; not for the data path.
+    pub fn joined(pieces: &[Self]) -> Self {
+        Self::copied(&Vec::from_iter(pieces.iter().map(Self::as_ref)).concat())
+    }
+
     /// A part of this buffer, sharing its memory.
     ///
     /// # Panics
     /// When the range is not inside.
     pub fn slice(&self, range: impl RangeBounds<usize>) -> Buf {
-        let from = match range.start_bound() {
-            Bound::Included(&at) => at,
-            Bound::Excluded(&at) => at + 1,
-            Bound::Unbounded => 0,
-        };
-        let to = match range.end_bound() {
-            Bound::Included(&at) => at + 1,
-            Bound::Excluded(&at) => at,
-            Bound::Unbounded => self.len,
-        };
-        assert!(from <= to && to <= self.len, "slice {from}..{to} of {} bytes", self.len);
-        Buf { region: self.region.clone(), offset: self.offset + from, len: to - from }
+        let part = &self[(range.start_bound().cloned(), range.end_bound().cloned())];
+        let offset = self.offset + (part.as_ptr().addr() - self.as_ptr().addr());
+        Buf { region: self.region.clone(), offset, len: part.len() }
     }
 
     /// Grows by `next` without a copy, if that lies right behind this buffer in the same memory; else answers `next`.

@@ -3,12 +3,12 @@
 //! The kernel always assigns the lowest free descriptor number. A purpose that may only keep descriptors below some number
 //! therefore leaves all higher ones to the others, without any accounting.
 
+use parking_lot::Mutex;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::File;
 use std::io;
 use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The daemon raises its limit no further. This is the kernel's default maximum (`fs.nr_open`).
@@ -38,7 +38,7 @@ pub fn raise_limit() {
             "the limit on open files restricts the number of clients; raise LimitNOFILE or `ulimit -Hn`"
         );
     }
-    *SPARE.lock().unwrap_or_else(PoisonError::into_inner) = open_spare();
+    *SPARE.lock() = open_spare();
 }
 
 pub(crate) fn raise_soft_limit() -> rustix::io::Result<()> {
@@ -53,7 +53,7 @@ fn open_spare() -> Option<File> {
 
 /// Runs `work` with one free descriptor, which `work` must close again. Returns `None` if there is no spare.
 pub(crate) fn with_spare<T>(work: impl FnOnce() -> T) -> Option<T> {
-    let mut spare = SPARE.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut spare = SPARE.lock();
     let result = spare.take().map(drop).map(|()| work());
     *spare = open_spare();
     result
@@ -133,7 +133,7 @@ impl Refusals {
     /// Records one refusal. The log is rate-limited, because refused clients usually retry.
     pub fn record(&self, reason: &str) {
         let total = self.count.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged = Some(Instant::now());
             tracing::warn!(service = self.service, reason, total, files_max = limit(), "connection refused");

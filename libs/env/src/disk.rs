@@ -1,7 +1,6 @@
 //! Disks: what the node reads and writes. Backends: `uring`, `threads` (pwrite), `memory` (with faults).
 
 use crate::buf::{Buf, BufMut};
-use crate::error::EnvError;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -73,7 +72,10 @@ impl Geometry {
             return Ok(());
         }
         let (disk_bytes, sector) = (self.bytes, self.sector);
-        Err(EnvError::Refused { operation, offset, bytes, disk_bytes, sector }.into_io())
+        let text = format!(
+            "{operation} of {bytes} bytes at {offset} refused: the disk has {disk_bytes} bytes in sectors of {sector}"
+        );
+        Err(io::Error::new(io::ErrorKind::InvalidInput, text))
     }
 }
 

@@ -1,95 +1,42 @@
-//! What an [`std::io::Error`] of this crate carries inside, and how to read it.
-//!
-//! Disks, files and sockets speak `io::Result` because that is what the code above composes with; the typed cause with
-//! the place (path, offset) is the error's inner value, so that every message names both.
+//! The errors of disks, files and sockets. They are `io::Error`s whose messages name the operation and the place.
 
+use std::fmt::Display;
 use std::io;
-use std::path::PathBuf;
+use std::path::Path;
 use xsan_types::ErrorKind;
 
-/// The typed cause inside an [`io::Error`] of this crate.
+/// An error of the operating system or of a fault plan, and what has failed.
 #[derive(Debug, thiserror::Error)]
-pub enum EnvError {
-    /// A disk request failed.
-    #[error("{operation} of {bytes} bytes at {offset} on {disk}: {source}")]
-    Disk {
-        /// `read`, `write`, `flush` or `discard`.
-        operation: &'static str,
-        /// Path of the disk, or the name of a memory disk.
-        disk: String,
-        /// First byte of the request.
-        offset: u64,
-        /// Length of the request.
-        bytes: u64,
-        /// What the operating system (or the fault plan) said.
-        source: io::Error,
-    },
-    /// A disk request that no disk can serve: outside the disk or not aligned to its sector.
-    #[error("{operation} of {bytes} bytes at {offset} refused: the disk has {disk_bytes} bytes in sectors of {sector}")]
-    Refused {
-        /// `read`, `write` or `discard`.
-        operation: &'static str,
-        /// First byte of the request.
-        offset: u64,
-        /// Length of the request.
-        bytes: u64,
-        /// Size of the disk.
-        disk_bytes: u64,
-        /// Logical sector of the disk.
-        sector: u32,
-    },
-    /// A flush failed earlier (or a write after which the state is unknown); nothing may be written any more (P4).
-    #[error("{what} accepts no more writes because an earlier flush failed")]
-    Poisoned {
-        /// Path of the disk or file.
-        what: String,
-    },
-    /// A file or directory operation failed.
-    #[error("{operation} {path}: {source}", path = path.display())]
-    File {
-        /// `open`, `read`, `rename` …
-        operation: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// What the operating system (or the fault plan) said.
-        source: io::Error,
-    },
-    /// A name that a directory does not take: empty, hidden, with a separator or longer than 200 bytes.
-    #[error("{0:?} is not a valid file name")]
-    Name(String),
-    /// The device is used by another process (or by another handle of this one).
-    #[error("{path} is in use by another process", path = .0.display())]
-    InUse(PathBuf),
-    /// A handle from before a crash was used after it (memory disks and directories only).
-    #[error("the handle on {what} is invalid after a crash")]
-    Crashed {
-        /// Name of the disk or file.
-        what: String,
-    },
+#[error("{what}: {source}")]
+struct Described {
+    what: String,
+    source: io::Error,
 }
 
-impl EnvError {
-    /// Wraps the error so that its [`io::ErrorKind`] stays that of the cause.
-    pub fn into_io(self) -> io::Error {
-        let kind = match &self {
-            Self::Disk { source, .. } | Self::File { source, .. } => source.kind(),
-            Self::Refused { .. } | Self::Name(_) => io::ErrorKind::InvalidInput,
-            Self::InUse(_) => io::ErrorKind::ResourceBusy,
-            Self::Poisoned { .. } | Self::Crashed { .. } => io::ErrorKind::Other,
-        };
-        io::Error::new(kind, self)
-    }
+/// A file or directory operation has failed.
+pub(crate) fn file_error(operation: &str, path: &Path, source: io::Error) -> io::Error {
+    io::Error::new(source.kind(), Described { what: format!("{operation} {}", path.display()), source })
+}
+
+/// A disk request has failed.
+pub(crate) fn disk_error(operation: &str, disk: impl Display, offset: u64, bytes: u64, source: io::Error) -> io::Error {
+    let what = format!("{operation} of {bytes} bytes at {offset} on {disk}");
+    io::Error::new(source.kind(), Described { what, source })
+}
+
+/// A flush has failed earlier, or a write has left the state unknown (P4).
+pub(crate) fn poisoned(what: impl Display) -> io::Error {
+    io::Error::other(format!("{what} accepts no more writes because an earlier flush failed"))
+}
+
+/// A handle on a disk or file in memory was used after a crash.
+pub(crate) fn crashed(what: &str) -> io::Error {
+    io::Error::other(format!("the handle on {what} is invalid after a crash"))
 }
 
 /// The operating system's number behind an error, if there is one.
 pub fn errno(error: &io::Error) -> Option<i32> {
-    if let Some(number) = error.raw_os_error() {
-        return Some(number);
-    }
-    match error.get_ref()?.downcast_ref::<EnvError>()? {
-        EnvError::Disk { source, .. } | EnvError::File { source, .. } => errno(source),
-        _ => None,
-    }
+    error.raw_os_error().or_else(|| errno(&error.get_ref()?.downcast_ref::<Described>()?.source))
 }
 
 /// What the caller can do about an error of a disk, file or socket.
@@ -103,9 +50,4 @@ pub fn kind(error: &io::Error) -> ErrorKind {
         io::ErrorKind::InvalidData => ErrorKind::Corrupt,
         _ => ErrorKind::Unavailable,
     }
-}
-
-/// An [`EnvError::File`] as `io::Error`.
-pub(crate) fn file_error(operation: &'static str, path: &std::path::Path, source: io::Error) -> io::Error {
-    EnvError::File { operation, path: path.to_owned(), source }.into_io()
 }

@@ -8,7 +8,9 @@
 use crate::process::Stat;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
+use rustix::thread::set_name;
 use std::ffi::CStr;
+use std::mem::DropGuard;
 use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::{fs, io, thread};
@@ -52,22 +54,9 @@ pub fn start(on_stuck: impl FnOnce()) -> io::Result<()> {
 
 /// Runs blocking work that may wait for a data disk, and changes no file that a lock of the daemon's directory protects.
 pub fn as_disk_thread<T>(work: impl FnOnce() -> T) -> T {
-    struct Restore([u8; 16]);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            set_thread_name(CStr::from_bytes_until_nul(&self.0).unwrap_or_default());
-        }
-    }
-    let mut restore = Restore([0; 16]);
-    // SAFETY: the kernel writes at most 16 bytes.
-    unsafe { libc::prctl(libc::PR_GET_NAME, restore.0.as_mut_ptr()) };
-    set_thread_name(DISK_THREAD);
+    let _restore = DropGuard::new(rustix::thread::name().unwrap_or_default(), |name| set_name(&name).unwrap_or(()));
+    let _ = set_name(DISK_THREAD);
     work()
-}
-
-fn set_thread_name(name: &CStr) {
-    // SAFETY: the kernel reads a terminated string.
-    unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr()) };
 }
 
 fn monitor(daemon: Pid, exited: &OwnedFd, on_stuck: impl FnOnce()) {
@@ -93,7 +82,7 @@ fn monitor(daemon: Pid, exited: &OwnedFd, on_stuck: impl FnOnce()) {
 
 /// Replaces the name and the command line, so that `ps` does not show two daemons.
 fn set_title(daemon: Pid) -> Option<()> {
-    set_thread_name(NAME);
+    let _ = set_name(NAME);
     let arguments = Stat::of(getpid())?.arguments;
     let mut title = format!("{} {}", NAME.to_string_lossy(), daemon.as_raw_nonzero()).into_bytes();
     title.resize(usize::try_from(arguments.end.checked_sub(arguments.start + 1)?).ok()?, 0);

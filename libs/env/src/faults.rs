@@ -30,12 +30,12 @@ mod watch;
 pub(crate) use disk::HeldDisk;
 pub(crate) use files::{HeldFile, forget, take_back};
 
-use crate::lock;
 use crate::memory::{Keep, mix};
 use clock::{Clock, Setting};
+use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// What the files say.
@@ -97,7 +97,7 @@ impl Faults {
     /// The steady clock of this host, given the machine's, in ns.
     pub(crate) fn now(&self, real: u64) -> u64 {
         let setting = self.watch.control().borrow().clock;
-        lock(&self.clock).now(real, setting)
+        self.clock.lock().now(real, setting)
     }
 
     /// How long a time of the host's steady clock is in truth.

@@ -9,7 +9,6 @@ mod os;
 pub use memory::{FaultAt, MemoryDirectory};
 pub use os::{OsDirectory, free_bytes, read_file, write_file};
 
-use crate::error::EnvError;
 use crate::runtime::BoxFuture;
 use std::io;
 
@@ -53,7 +52,11 @@ pub trait AppendFile: Send + 'static {
 
 fn check_name(name: &str) -> io::Result<()> {
     let bad = name.is_empty() || name.starts_with('.') || name.contains(['/', '\0']) || name.len() > NAME_BYTES_MAX;
-    if bad { Err(EnvError::Name(name.to_owned()).into_io()) } else { Ok(()) }
+    if bad {
+        Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is not a valid file name")))
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

@@ -4,10 +4,11 @@
 //! Bound: the caller admits no more than its limit of requests. Completion order is that of the wake-ups.
 
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
 struct Ready {
@@ -28,7 +29,7 @@ impl Wake for SlotWaker {
 
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.queued.swap(true, Ordering::AcqRel) {
-            self.ready.slots.lock().unwrap_or_else(PoisonError::into_inner).push(self.index);
+            self.ready.slots.lock().push(self.index);
             self.ready.task.wake();
         }
     }
@@ -111,9 +112,7 @@ impl<M, F: Future + Unpin> InFlight<M, F> {
             if self.batch.is_empty() {
                 // Registered before looking: a wake-up in between is not lost.
                 self.ready.task.register(context.waker());
-                let mut woken = self.ready.slots.lock().unwrap_or_else(PoisonError::into_inner);
-                std::mem::swap(&mut *woken, &mut self.batch);
-                drop(woken);
+                std::mem::swap(&mut *self.ready.slots.lock(), &mut self.batch);
                 if self.batch.is_empty() {
                     return Poll::Pending;
                 }

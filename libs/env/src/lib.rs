@@ -37,8 +37,6 @@ pub mod runtime;
 pub mod scratch;
 mod seeded;
 pub mod shared;
-#[cfg(test)]
-mod testing;
 mod threads;
 mod topology;
 mod uring;
@@ -48,7 +46,7 @@ pub use buf::{Buf, BufMut, BufPool};
 pub use disk::{Disk, Geometry, IoFuture};
 pub use file::{AppendFile, Directory};
 pub use memory::MemoryDisk;
-pub use metrics::{Counter, Gauge, Histogram, Registry};
+pub use metrics::{Counter, Histogram, Registry};
 pub use net::{Listener, Stream};
 pub use os::OsRuntime;
 /// Locks without poisoning, for data that stays valid if a holder panics. Other data uses the locks of `std`.

@@ -16,14 +16,15 @@ pub use xsan_types::random::first_word as mix;
 
 use crate::buf::{Buf, BufMut};
 use crate::disk::{Disk, Geometry, IoFuture, ready};
-use crate::error::EnvError;
+use crate::error::{crashed, disk_error, poisoned};
 use crate::runtime::Env;
 use faults::Plans;
 use pages::Media;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -33,6 +34,8 @@ use tokio::sync::oneshot;
 #[derive(Clone)]
 pub struct MemoryDisk {
     shared: Arc<Shared>,
+    /// For the handle of a process, the number of crashes when it was opened.
+    opened_at: Option<u64>,
 }
 
 struct Shared {
@@ -124,17 +127,15 @@ impl MemoryDisk {
             in_flight: BTreeMap::new(),
             next_request: 0,
         };
-        Self { shared: Arc::new(Shared { name: name.to_owned(), geometry, latency, state: Mutex::new(state) }) }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        Self {
+            shared: Arc::new(Shared { name: name.to_owned(), geometry, latency, state: Mutex::new(state) }),
+            opened_at: None,
+        }
     }
 
     /// A handle for one process: dead after the next crash. It starts unpoisoned only after one.
     pub fn open(&self) -> Arc<dyn Disk> {
-        let crashes = self.state().crashes;
-        Arc::new(Opened { disk: self.clone(), crashes })
+        Arc::new(Self { shared: Arc::clone(&self.shared), opened_at: Some(self.shared.state.lock().crashes) })
     }
 
     /// The process dies. Completed writes stay; of a write in flight any sectors do.
@@ -148,7 +149,7 @@ impl MemoryDisk {
     }
 
     fn crash(&self, power: Option<Keep>) {
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         let in_flight = std::mem::take(&mut state.in_flight);
         let mut keep = match power {
             Some(keep) => {
@@ -172,7 +173,7 @@ impl MemoryDisk {
 
     /// Makes the `nth` request of this kind from now on (1 = the next) go wrong.
     pub fn fault_nth(&self, operation: Operation, nth: u64, fault: Fault) {
-        let mut state = self.state();
+        let mut state = self.shared.state.lock();
         let counters = state.counters;
         state.plans.add(operation, counters.of(operation) + nth, fault);
     }
@@ -184,42 +185,39 @@ impl MemoryDisk {
 
     /// Every request fails with `errno` from now on; `None` revives the device.
     pub fn set_dead(&self, errno: Option<i32>) {
-        self.state().plans.dead = errno;
+        self.shared.state.lock().plans.dead = errno;
     }
 
     /// Sets what [`Disk::is_write_through`] says. Unflushed writes can still be lost, as when the report is outdated.
     pub fn report_write_through(&self, is_write_through: bool) {
-        self.state().reports_write_through = is_write_through;
+        self.shared.state.lock().reports_write_through = is_write_through;
     }
 
     /// Writes at `from` and behind it find no room (ENOSPC) until [`MemoryDisk::heal`], as in a file of a full file system.
     pub fn fill_from(&self, from: u64) {
-        self.state().plans.full_from = Some(from);
+        self.shared.state.lock().plans.full_from = Some(from);
     }
 
     /// Reads that touch these bytes fail with EIO until each of their sectors has been written again.
     pub fn damage(&self, range: Range<u64>) {
-        self.state().media.damage(range);
+        self.shared.state.lock().media.damage(range);
     }
 
     /// Turns one bit round, silently: `bit` 0-7 of the byte at `offset`.
     pub fn flip_bit(&self, offset: u64, bit: u8) {
-        self.state().media.flip(offset, bit);
+        self.shared.state.lock().media.flip(offset, bit);
     }
 
     /// Takes all planned faults back (not: damaged sectors, poison) and lets stalled requests complete.
     pub fn heal(&self) {
-        {
-            let mut state = self.state();
-            state.plans.clear();
-        }
+        self.shared.state.lock().plans.clear();
         self.release_stalled();
     }
 
     /// Lets stalled requests complete.
     pub fn release_stalled(&self) {
         let stalled: Vec<u64> = {
-            let state = self.state();
+            let state = self.shared.state.lock();
             let is_stalled = |request: &Request| matches!(request.fault, Some(Fault::Stall));
             state.in_flight.iter().filter(|(_, request)| is_stalled(request)).map(|(&id, _)| id).collect()
         };
@@ -230,29 +228,29 @@ impl MemoryDisk {
 
     /// Requests that were started and have not completed.
     pub fn in_flight(&self) -> usize {
-        self.state().in_flight.len()
+        self.shared.state.lock().in_flight.len()
     }
 
     /// What was asked of the disk since it was made (also what failed).
     pub fn counters(&self) -> Counters {
-        self.state().counters
+        self.shared.state.lock().counters
     }
 
     /// Reads past all faults and counters.
     pub fn peek(&self, offset: u64, bytes: usize) -> Vec<u8> {
         let mut out = vec![0; bytes];
-        self.state().media.current().read(offset, &mut out);
+        self.shared.state.lock().media.current().read(offset, &mut out);
         out
     }
 
     /// Overwrites stable bytes past all faults and counters.
     pub fn poke(&self, offset: u64, bytes: &[u8]) {
-        self.state().media.poke(offset, bytes);
+        self.shared.state.lock().media.poke(offset, bytes);
     }
 
     /// Bytes of memory behind the pages written so far.
     pub fn resident_bytes(&self) -> u64 {
-        self.state().media.current().resident_bytes()
+        self.shared.state.lock().media.current().resident_bytes()
     }
 
     fn start<T: Send + 'static>(
@@ -262,7 +260,10 @@ impl MemoryDisk {
     ) -> IoFuture<T> {
         let (done, answer) = oneshot::channel();
         let (id, stalled) = {
-            let mut state = self.state();
+            let mut state = self.shared.state.lock();
+            if self.opened_at.is_some_and(|crashes| crashes != state.crashes) {
+                return ready(Err(crashed(&self.shared.name)));
+            }
             let action = action(&mut state, done);
             let operation = action.operation();
             state.counters.count(operation, bytes);
@@ -282,10 +283,8 @@ impl MemoryDisk {
             None => self.shared.complete(id, false),
             Some(latency) => latency.complete_later(Arc::clone(&self.shared), id),
         }
-        let what = Arc::clone(&self.shared);
-        Box::pin(async move {
-            answer.await.unwrap_or_else(|_| Err(EnvError::Crashed { what: what.name.clone() }.into_io()))
-        })
+        let shared = Arc::clone(&self.shared);
+        Box::pin(async move { answer.await.unwrap_or_else(|_| Err(crashed(&shared.name))) })
     }
 }
 
@@ -314,43 +313,35 @@ impl Action {
 impl Shared {
     /// Ends a request, if a crash has not done so already.
     fn complete(&self, id: u64, released: bool) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let Some(Request { action, mut fault }) = state.in_flight.remove(&id) else { return };
         if released {
             fault = None;
         }
-        // Answers are sent after the lock is gone: a receiver may run at once.
-        match action {
+        // Answers are sent after the lock is gone: a receiver may run at once. Nobody waits if the future was dropped.
+        let (done, result) = match action {
             Action::Read { offset, mut into, done } => {
                 let result = self.finish_read(&mut state, offset, &mut into, fault).map(|()| into);
                 drop(state);
-                answer(done, result);
+                return drop(done.send(result));
             }
-            Action::Write { offset, data, done } => {
-                let result = self.finish_write(&mut state, offset, data, fault);
-                drop(state);
-                answer(done, result);
-            }
-            Action::Flush { covers, done } => {
-                let result = self.finish_flush(&mut state, covers, fault);
-                drop(state);
-                answer(done, result);
-            }
-            Action::Discard { offset, bytes, done } => {
-                let result = match fault {
-                    Some(Fault::Error(errno)) => Err(self.error("discard", offset, bytes, errno)),
-                    _ => {
-                        // A device is free to do nothing; it does so every second time.
-                        if state.plans.random().is_multiple_of(2) {
-                            state.media.discard(offset, bytes);
-                        }
-                        Ok(())
-                    }
-                };
-                drop(state);
-                answer(done, result);
-            }
+            Action::Write { offset, data, done } => (done, self.finish_write(&mut state, offset, data, fault)),
+            Action::Flush { covers, done } => (done, self.finish_flush(&mut state, covers, fault)),
+            Action::Discard { offset, bytes, done } => (done, self.finish_discard(&mut state, offset, bytes, fault)),
+        };
+        drop(state);
+        drop(done.send(result));
+    }
+
+    fn finish_discard(&self, state: &mut State, offset: u64, bytes: u64, fault: Option<Fault>) -> io::Result<()> {
+        if let Some(Fault::Error(errno)) = fault {
+            return Err(self.error("discard", offset, bytes, errno));
         }
+        // A device is free to do nothing; it does so every second time.
+        if state.plans.random().is_multiple_of(2) {
+            state.media.discard(offset, bytes);
+        }
+        Ok(())
     }
 
     fn finish_read(&self, state: &mut State, offset: u64, into: &mut [u8], fault: Option<Fault>) -> io::Result<()> {
@@ -371,13 +362,12 @@ impl Shared {
 
     fn finish_write(&self, state: &mut State, offset: u64, data: Vec<Buf>, fault: Option<Fault>) -> io::Result<()> {
         let bytes = total(&data);
-        let poisoned = state.poisoned;
         match fault {
             Some(Fault::Error(errno)) => return Err(self.error("write", offset, bytes, errno)),
             Some(Fault::Lost) => return Ok(()),
             Some(Fault::Torn { kept, errno }) => {
                 let kept = kept.min(bytes) / u64::from(self.geometry.sector) * u64::from(self.geometry.sector);
-                state.media.write(offset, first(data, kept));
+                state.media.write(offset, vec![Buf::joined(&data).slice(..kept as usize)]);
                 return Err(self.error("write", offset, bytes, errno));
             }
             Some(Fault::ErrorAfter(errno)) => {
@@ -391,8 +381,8 @@ impl Shared {
             }
             Some(Fault::Stall) | None => {}
         }
-        if poisoned {
-            return Err(EnvError::Poisoned { what: self.name.clone() }.into_io());
+        if state.poisoned {
+            return Err(poisoned(&self.name));
         }
         state.media.write(offset, data);
         Ok(())
@@ -400,7 +390,7 @@ impl Shared {
 
     fn finish_flush(&self, state: &mut State, covers: u64, fault: Option<Fault>) -> io::Result<()> {
         if state.poisoned {
-            return Err(EnvError::Poisoned { what: self.name.clone() }.into_io());
+            return Err(poisoned(&self.name));
         }
         match fault {
             Some(Fault::Error(errno) | Fault::Torn { errno, .. }) => {
@@ -423,32 +413,12 @@ impl Shared {
     }
 
     fn error(&self, operation: &'static str, offset: u64, bytes: u64, errno: i32) -> io::Error {
-        let source = io::Error::from_raw_os_error(errno);
-        EnvError::Disk { operation, disk: self.name.clone(), offset, bytes, source }.into_io()
+        disk_error(operation, &self.name, offset, bytes, io::Error::from_raw_os_error(errno))
     }
-}
-
-fn answer<T>(done: oneshot::Sender<io::Result<T>>, result: io::Result<T>) {
-    // Nobody waits when the future was dropped; the operation ran all the same.
-    let _ = done.send(result);
 }
 
 fn total(data: &[Buf]) -> u64 {
     data.iter().map(|piece| piece.len() as u64).sum()
-}
-
-/// The first `bytes` of `data`.
-fn first(data: Vec<Buf>, bytes: u64) -> Vec<Buf> {
-    let mut left = usize::try_from(bytes).expect("in memory");
-    let mut out = Vec::new();
-    for piece in data {
-        let take = piece.len().min(left);
-        left -= take;
-        if take > 0 {
-            out.push(piece.slice(..take));
-        }
-    }
-    out
 }
 
 impl Disk for MemoryDisk {
@@ -457,11 +427,11 @@ impl Disk for MemoryDisk {
     }
 
     fn is_write_through(&self) -> bool {
-        self.state().reports_write_through
+        self.shared.state.lock().reports_write_through
     }
 
     fn attachment(&self) -> u64 {
-        self.state().power_losses
+        self.shared.state.lock().power_losses
     }
 
     fn read(&self, offset: u64, into: BufMut) -> IoFuture<BufMut> {
@@ -493,55 +463,6 @@ impl Disk for MemoryDisk {
             return ready(Err(error));
         }
         self.start(|_, done| Action::Discard { offset, bytes, done }, 0)
-    }
-}
-
-/// One process' handle.
-struct Opened {
-    disk: MemoryDisk,
-    crashes: u64,
-}
-
-impl Opened {
-    fn alive(&self) -> io::Result<&MemoryDisk> {
-        if self.disk.state().crashes == self.crashes {
-            return Ok(&self.disk);
-        }
-        Err(EnvError::Crashed { what: self.disk.shared.name.clone() }.into_io())
-    }
-}
-
-impl Disk for Opened {
-    fn geometry(&self) -> Geometry {
-        self.disk.geometry()
-    }
-
-    fn is_write_through(&self) -> bool {
-        self.disk.is_write_through()
-    }
-
-    fn attachment(&self) -> u64 {
-        self.disk.attachment()
-    }
-
-    fn read(&self, offset: u64, into: BufMut) -> IoFuture<BufMut> {
-        self.alive().map_or_else(|error| ready(Err(error)), |disk| disk.read(offset, into))
-    }
-
-    fn write(&self, offset: u64, data: Buf) -> IoFuture<()> {
-        self.alive().map_or_else(|error| ready(Err(error)), |disk| disk.write(offset, data))
-    }
-
-    fn write_vectored(&self, offset: u64, data: Vec<Buf>) -> IoFuture<()> {
-        self.alive().map_or_else(|error| ready(Err(error)), |disk| disk.write_vectored(offset, data))
-    }
-
-    fn flush(&self) -> IoFuture<()> {
-        self.alive().map_or_else(|error| ready(Err(error)), Disk::flush)
-    }
-
-    fn discard(&self, offset: u64, bytes: u64) -> IoFuture<()> {
-        self.alive().map_or_else(|error| ready(Err(error)), |disk| disk.discard(offset, bytes))
     }
 }
 

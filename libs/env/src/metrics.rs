@@ -1,18 +1,19 @@
-//! Counters, gauges and histograms: named once in a [`Registry`], then a relaxed atomic each.
+//! Counters and histograms, which cost relaxed atomic additions, and the Prometheus text format.
 //!
 //! A handle is cheap to clone and to keep in a struct; take it at start-up, not per request (the registry has a lock).
 //! Names follow Prometheus: `xsan_<what it is of>_<what>_<unit>[_total]`; labels are part of the name as in the text format:
 //! `xsan_device_write_bytes_total{device="d1"}`. [`labelled`] makes such a name.
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Buckets of a histogram: bucket `i` counts times of less than 2^i microseconds, the last one everything.
-pub const BUCKETS: usize = 48;
+const BUCKETS: usize = 48;
 /// Those that Prometheus is told of, from 64 µs to 17 s: always the same, so that it can add up histograms.
 const REPORTED_BUCKETS: std::ops::RangeInclusive<usize> = 6..=24;
 
@@ -21,11 +22,6 @@ const REPORTED_BUCKETS: std::ops::RangeInclusive<usize> = 6..=24;
 pub struct Counter(Arc<AtomicU64>);
 
 impl Counter {
-    /// A counter outside any registry.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Adds one.
     pub fn inc(&self) {
         self.add(1);
@@ -38,32 +34,6 @@ impl Counter {
 
     /// The sum so far.
     pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// A number that goes up and down.
-#[derive(Clone, Debug, Default)]
-pub struct Gauge(Arc<AtomicI64>);
-
-impl Gauge {
-    /// A gauge outside any registry.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Sets it.
-    pub fn set(&self, value: i64) {
-        self.0.store(value, Ordering::Relaxed);
-    }
-
-    /// Adds `amount` (which may be negative).
-    pub fn add(&self, amount: i64) {
-        self.0.fetch_add(amount, Ordering::Relaxed);
-    }
-
-    /// The value now.
-    pub fn get(&self) -> i64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -86,11 +56,6 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// A histogram outside any registry.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Counts one time.
     pub fn record(&self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
@@ -167,7 +132,7 @@ pub enum Value {
 
 impl Value {
     /// Prometheus' word for the kind.
-    pub fn kind(&self) -> &'static str {
+    fn kind(&self) -> &'static str {
         match self {
             Self::Counter(_) => "counter",
             Self::Gauge(_) => "gauge",
@@ -194,20 +159,9 @@ pub struct Sample {
     pub value: Value,
 }
 
-enum Metric {
-    Counter(Counter),
-    Gauge(Gauge),
-    Histogram(Histogram),
-}
-
-struct Entry {
-    help: &'static str,
-    metric: Metric,
-}
-
-/// All metrics of a process (or of one simulated node); clones share them.
+/// The counters of a process (or of one simulated node), with their help texts; clones share them.
 #[derive(Clone, Default)]
-pub struct Registry(Arc<Mutex<BTreeMap<String, Entry>>>);
+pub struct Registry(Arc<Mutex<BTreeMap<String, (&'static str, Counter)>>>);
 
 impl Registry {
     /// An empty registry.
@@ -215,78 +169,22 @@ impl Registry {
         Self::default()
     }
 
-    fn entries(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn find<T: Clone + Default>(
-        &self,
-        name: String,
-        help: &'static str,
-        wrap: impl FnOnce(T) -> Metric,
-        unwrap: impl FnOnce(&Metric) -> Option<T>,
-    ) -> T {
-        let mut entries = self.entries();
-        if let Some(entry) = entries.get(&name) {
-            return unwrap(&entry.metric).unwrap_or_else(|| panic!("metric {name} exists with another kind"));
-        }
-        let made = T::default();
-        entries.insert(name, Entry { help, metric: wrap(made.clone()) });
-        made
-    }
-
     /// The counter of this name, made at the first call.
-    ///
-    /// # Panics
-    /// When the name is that of another kind of metric.
     pub fn counter(&self, name: impl Into<String>, help: &'static str) -> Counter {
-        self.find(name.into(), help, Metric::Counter, |metric| match metric {
-            Metric::Counter(found) => Some(found.clone()),
-            _ => None,
-        })
+        self.0.lock().entry(name.into()).or_insert_with(|| (help, Counter::default())).1.clone()
     }
 
-    /// The gauge of this name, made at the first call.
-    ///
-    /// # Panics
-    /// When the name is that of another kind of metric.
-    pub fn gauge(&self, name: impl Into<String>, help: &'static str) -> Gauge {
-        self.find(name.into(), help, Metric::Gauge, |metric| match metric {
-            Metric::Gauge(found) => Some(found.clone()),
-            _ => None,
-        })
-    }
-
-    /// The histogram of this name, made at the first call.
-    ///
-    /// # Panics
-    /// When the name is that of another kind of metric.
-    pub fn histogram(&self, name: impl Into<String>, help: &'static str) -> Histogram {
-        self.find(name.into(), help, Metric::Histogram, |metric| match metric {
-            Metric::Histogram(found) => Some(found.clone()),
-            _ => None,
-        })
-    }
-
-    /// Forgets all metrics whose name contains `part` (a label of something that is gone). Handles stay usable.
-    pub fn remove(&self, part: &str) {
-        self.entries().retain(|name, _| !name.contains(part));
-    }
-
-    /// All metrics, sorted by name.
+    /// All counters, sorted by name.
     pub fn snapshot(&self) -> Vec<Sample> {
-        let sample = |(name, entry): (&String, &Entry)| {
-            let value = match &entry.metric {
-                Metric::Counter(counter) => Value::Counter(counter.get()),
-                Metric::Gauge(gauge) => Value::Gauge(gauge.get()),
-                Metric::Histogram(histogram) => Value::Histogram(histogram.snapshot()),
-            };
-            Sample { name: name.clone(), help: entry.help, value }
+        let sample = |(name, &(help, ref counter)): (&String, &(_, Counter))| Sample {
+            name: name.clone(),
+            help,
+            value: Value::Counter(counter.get()),
         };
-        self.entries().iter().map(sample).collect()
+        self.0.lock().iter().map(sample).collect()
     }
 
-    /// All metrics in the Prometheus text format.
+    /// All counters in the Prometheus text format.
     pub fn prometheus(&self) -> String {
         render(&self.snapshot())
     }
@@ -351,19 +249,15 @@ mod tests {
         let counter = registry.counter("xsan_a_total", "counts");
         registry.clone().counter("xsan_a_total", "counts").add(2);
         counter.inc();
-        registry.gauge("xsan_b", "goes up and down").add(-4);
-        registry.histogram("xsan_c_seconds", "times").record(Duration::from_millis(4));
-        let values: Vec<_> = registry.snapshot().into_iter().map(|sample| (sample.name, sample.value)).collect();
-        assert_eq!(values[0], ("xsan_a_total".into(), Value::Counter(3)));
-        assert_eq!(values[1], ("xsan_b".into(), Value::Gauge(-4)));
-        assert!(matches!(&values[2].1, Value::Histogram(times) if times.count() == 1 && times.sum == 4000));
-        registry.remove("xsan_a");
-        assert_eq!(registry.snapshot().len(), 2);
+        assert_eq!(
+            registry.snapshot(),
+            [Sample { name: "xsan_a_total".into(), help: "counts", value: Value::Counter(3) }]
+        );
     }
 
     #[test]
     fn percentiles_bound_the_times_and_differences_show_a_span() {
-        let histogram = Histogram::new();
+        let histogram = Histogram::default();
         let record = |micros: u64| histogram.record(Duration::from_micros(micros));
         (0..90).for_each(|_| record(100));
         let before = histogram.snapshot();
@@ -386,9 +280,11 @@ mod tests {
         registry.counter("xsan_x_total{device=\"d1\"}", "first").add(1);
         registry.counter("xsan_x_total{device=\"d2\"}", "first").add(2);
         registry.counter("xsan_x_total_more", "second");
-        let histogram = registry.histogram("xsan_h_seconds{device=\"d1\"}", "third");
+        let histogram = Histogram::default();
         [1, 100, 30_000_000].into_iter().for_each(|micros| histogram.record(Duration::from_micros(micros)));
-        let text = registry.prometheus();
+        let name = labelled("xsan_h_seconds", &[("device", "d1")]);
+        let times = Sample { name, help: "third", value: Value::Histogram(histogram.snapshot()) };
+        let text = render(&[registry.snapshot(), vec![times]].concat());
         let (times, counters) = text.split_at(text.find("# HELP xsan_x_total first").expect("there"));
         assert_eq!(
             counters,

@@ -1,7 +1,7 @@
 //! Sockets: TCP, unix sockets and pipes in memory behind one type, so that a server runs on all three alike.
 //!
-//! A [`Stream`] can be used in two ways: shared (`&self`: `try_read`, `read`, `write_all_vectored` …, one reader and
-//! one writer at a time, what the hot paths use), or owned through `AsyncRead + AsyncWrite` (what TLS and HTTP want).
+//! A [`Stream`] can be used in two ways: shared (`read` and `write_all`, by one reader and one writer at a time),
+//! or owned through `AsyncRead + AsyncWrite`.
 
 mod files;
 mod listen;
@@ -16,11 +16,12 @@ pub use worker_stream::WorkerStream;
 
 use crate::blocking::{Queue, Threads};
 use crate::descriptors::Purpose;
+use crate::runtime::BlockingResult;
 use rustix::net::{Shutdown, sockopt};
 use std::fmt;
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice};
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -33,7 +34,7 @@ async fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![address]);
     }
     let name = address.to_owned();
-    let work = move || Box::new(name.to_socket_addrs().map(Vec::from_iter)) as Box<dyn std::any::Any + Send>;
+    let work = move || Box::new(name.to_socket_addrs().map(Vec::from_iter)) as BlockingResult;
     let threads = Threads::of_runtime(tokio::runtime::Handle::current());
     let found = Queue::named(address).run(&threads, Box::new(work)).await;
     *found.downcast().expect("work returns its own type")
@@ -138,11 +139,7 @@ impl Stream {
                 Ok(peer) => {
                     let pid = peer.pid().unwrap_or_default();
                     let hidden = (pid == 0).then(|| crate::process::id_of_peer(stream)).flatten();
-                    format!(
-                        "unix:pid={pid},uid={}{}",
-                        peer.uid(),
-                        hidden.map_or_else(String::new, |id| format!(",pidfd={id}"))
-                    )
+                    format!("unix:pid={pid},uid={}{}", peer.uid(), hidden.map_or_default(|id| format!(",pidfd={id}")))
                 }
                 Err(_) => "unix:?".into(),
             },
@@ -174,46 +171,6 @@ impl Stream {
         self.descriptor().is_none_or(|descriptor| purpose.may_keep(descriptor))
     }
 
-    /// Reads what is there; 0 is the end.
-    ///
-    /// # Errors
-    /// `WouldBlock` when nothing is there; else those of the connection.
-    pub fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
-        each!(self, inner => inner.try_read(into))
-    }
-
-    /// As [`Stream::try_read`], into several buffers.
-    ///
-    /// # Errors
-    /// As there.
-    pub fn try_read_vectored(&self, into: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        each!(self, inner => inner.try_read_vectored(into))
-    }
-
-    /// Writes as much as fits.
-    ///
-    /// # Errors
-    /// `WouldBlock` when nothing fits; else those of the connection.
-    pub fn try_write(&self, from: &[u8]) -> io::Result<usize> {
-        each!(self, inner => inner.try_write(from))
-    }
-
-    /// As [`Stream::try_write`], from several buffers (at most 1024 count).
-    ///
-    /// # Errors
-    /// As there.
-    pub fn try_write_vectored(&self, from: &[IoSlice<'_>]) -> io::Result<usize> {
-        each!(self, inner => inner.try_write_vectored(&from[..from.len().min(1024)]))
-    }
-
-    /// Waits until there may be something to read (data, the end or an error).
-    ///
-    /// # Errors
-    /// When the runtime shuts down.
-    pub async fn readable(&self) -> io::Result<()> {
-        each!(self, inner => inner.readable().await)
-    }
-
     /// Waits until there may be room to write.
     ///
     /// # Errors
@@ -228,8 +185,8 @@ impl Stream {
     /// Those of the connection.
     pub async fn read(&self, into: &mut [u8]) -> io::Result<usize> {
         loop {
-            match self.try_read(into) {
-                Err(error) if is_retry(&error) => self.readable().await?,
+            match each!(self, inner => inner.try_read(into)) {
+                Err(error) if is_retry(&error) => each!(self, inner => inner.readable().await)?,
                 result => return result,
             }
         }
@@ -254,21 +211,11 @@ impl Stream {
     ///
     /// # Errors
     /// Those of the connection.
-    pub async fn write_all(&self, from: &[u8]) -> io::Result<()> {
-        self.write_all_vectored(&mut [IoSlice::new(from)]).await
-    }
-
-    /// Writes all of all buffers, in order. Not safe to drop half-way. The slices are used up.
-    ///
-    /// # Errors
-    /// Those of the connection.
-    pub async fn write_all_vectored(&self, mut from: &mut [IoSlice<'_>]) -> io::Result<()> {
-        // Leading empty buffers would make a write of nothing look like a closed connection.
-        IoSlice::advance_slices(&mut from, 0);
+    pub async fn write_all(&self, mut from: &[u8]) -> io::Result<()> {
         while !from.is_empty() {
-            match self.try_write_vectored(from) {
+            match each!(self, inner => inner.try_write(from)) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(count) => IoSlice::advance_slices(&mut from, count),
+                Ok(count) => from = &from[count..],
                 Err(error) if is_retry(&error) => self.writable().await?,
                 Err(error) => return Err(error),
             }
@@ -298,30 +245,26 @@ impl Stream {
 
     /// Ends the connection both ways at once, also for whoever waits on it here: reads end, writes fail (P12).
     pub fn cut(&self) {
-        match self {
-            Self::Tcp(stream) => shutdown(stream, Shutdown::Both),
-            Self::Unix(stream) => shutdown(stream, Shutdown::Both),
-            Self::Memory(pipe) => pipe.cut(),
-        }
+        self.shut_down(Shutdown::Both, Pipe::cut);
     }
 
     /// Says that nothing more will be written; the other end reads its end.
     pub fn finish_writing(&self) {
-        match self {
-            Self::Tcp(stream) => shutdown(stream, Shutdown::Write),
-            Self::Unix(stream) => shutdown(stream, Shutdown::Write),
-            Self::Memory(pipe) => pipe.finish_writing(),
-        }
+        self.shut_down(Shutdown::Write, Pipe::finish_writing);
+    }
+
+    fn shut_down(&self, how: Shutdown, in_memory: fn(&Pipe)) {
+        // Fails only when the peer is gone already, which is what the caller wants.
+        let _ = match self {
+            Self::Tcp(stream) => rustix::net::shutdown(stream, how),
+            Self::Unix(stream) => rustix::net::shutdown(stream, how),
+            Self::Memory(pipe) => return in_memory(pipe),
+        };
     }
 }
 
 fn is_retry(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
-}
-
-fn shutdown(socket: &impl AsFd, how: Shutdown) {
-    // Fails only when the peer is gone already, which is what the caller wants.
-    let _ = rustix::net::shutdown(socket, how);
 }
 
 impl AsyncRead for Stream {

@@ -1,17 +1,16 @@
 //! The real world: tokio tasks and timers, the kernel's clocks and randomness. Owner: the process; one per runtime.
 
 use crate::blocking::{Queue, Threads};
-use crate::runtime::{BoxFuture, Env, Moment, TaskHandle};
+use crate::runtime::{BlockingResult, BlockingWork, BoxFuture, Env, Moment, TaskHandle, ThreadSet};
 use crate::topology::unbind_thread;
 use rustix::rand::{GetRandomFlags, getrandom};
 use rustix::time::{ClockId, clock_gettime};
-use std::any::Any;
 use std::cell::RefCell;
 use std::io;
+use std::mem::DropGuard;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::JoinHandle;
 
 /// A [`crate::Runtime`] on a tokio runtime; cheap to clone.
 #[derive(Clone, Debug)]
@@ -105,30 +104,18 @@ fn random_word() -> u64 {
     })
 }
 
-/// Tells about a task that ends by a panic; tokio would keep it to itself until somebody joins.
-struct PanicNote(&'static str);
-
-impl Drop for PanicNote {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            tracing::error!(task = self.0, "task panicked");
-        }
-    }
-}
-
 pub(crate) fn spawn_on(handle: &Handle, name: &'static str, task: BoxFuture<'static, ()>) -> TaskHandle {
     let join = handle.spawn(async move {
-        let _note = PanicNote(name);
+        // tokio would keep a panic to itself until somebody joins.
+        let _report = DropGuard::new(name, |task| {
+            if std::thread::panicking() {
+                tracing::error!(task, "task panicked");
+            }
+        });
         task.await;
     });
     let abort = join.abort_handle();
-    TaskHandle {
-        abort: Box::new(move || abort.abort()),
-        ended: Box::pin(async move {
-            // Aborted or panicked (told by `PanicNote`): ended all the same.
-            let _ = join.await;
-        }),
-    }
+    TaskHandle { abort: Box::new(move || abort.abort()), ended: Box::pin(async move { drop(join.await) }) }
 }
 
 impl crate::Runtime for OsRuntime {
@@ -172,42 +159,19 @@ impl crate::Runtime for OsRuntime {
         Box::pin(tokio::time::sleep(wait))
     }
 
-    fn blocking(
-        &self,
-        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
-    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
+    fn blocking(&self, work: BlockingWork) -> BoxFuture<'static, BlockingResult> {
         self.threads.run(work)
     }
 
-    fn blocking_in(
-        &self,
-        queue: &Queue,
-        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
-    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        queue.run(&self.threads, work)
-    }
-
-    fn compute(
-        &self,
-        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
-    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        self.computing.run(&self.threads, work)
-    }
-
-    fn behind(&self, work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        match &*BEHIND {
-            Some(behind) => Box::pin(ended(behind.spawn_blocking(work))),
-            None => self.blocking(work),
+    fn blocking_on(&self, threads: ThreadSet<'_>, work: BlockingWork) -> BoxFuture<'static, BlockingResult> {
+        match threads {
+            ThreadSet::Queue(queue) => queue.run(&self.threads, work),
+            ThreadSet::Compute => self.computing.run(&self.threads, work),
+            ThreadSet::LowPriority if let Some(behind) = &*BEHIND => {
+                Threads::of_runtime(behind.handle().clone()).run(work)
+            }
+            ThreadSet::LowPriority | ThreadSet::Any => self.threads.run(work),
         }
-    }
-}
-
-async fn ended(work: JoinHandle<Box<dyn Any + Send>>) -> Box<dyn Any + Send> {
-    match work.await {
-        Ok(value) => value,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime shuts down and never started the work; the waiting task is being dropped as well.
-        Err(_) => std::future::pending().await,
     }
 }
 
@@ -275,14 +239,8 @@ mod tests {
         let env = OsRuntime::current();
         assert_eq!(env.blocking(|| 6 * 7).await, 42);
         static DROPPED: AtomicBool = AtomicBool::new(false);
-        struct Note;
-        impl Drop for Note {
-            fn drop(&mut self) {
-                DROPPED.store(true, Ordering::Relaxed);
-            }
-        }
         let late = async {
-            let _note = Note;
+            let _note = DropGuard::new((), |()| DROPPED.store(true, Ordering::Relaxed));
             std::future::pending::<()>().await;
         };
         assert_eq!(env.timeout(Duration::from_millis(1), late).await, None);

@@ -24,7 +24,7 @@ use crate::runtime::Env;
 use crate::threads::Threads;
 use crate::uring::Uring;
 use crate::workers::Work;
-use request::{Body, DoneFuture, ReadFuture};
+use request::Body;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -44,7 +44,6 @@ pub enum Backend {
 /// Runs the requests of all disks opened through it; cheap to clone. It ends when the last clone and the last disk are gone.
 #[derive(Clone)]
 pub struct IoDriver {
-    env: Env,
     engines: Arc<Engines>,
 }
 
@@ -84,15 +83,6 @@ pub(crate) enum Engine {
     Threads(Threads),
 }
 
-impl Engine {
-    fn start(&self, request: Arc<Request>) {
-        match self {
-            Self::Uring(uring) => uring.submit(request),
-            Self::Threads(threads) => threads.submit(request),
-        }
-    }
-}
-
 impl IoDriver {
     /// Starts a driver; to be called inside the tokio runtime that `env` stands for. The arena of `pool` is registered
     /// with the kernel if the memlock limit allows it (else one warning, and a little more CPU per request).
@@ -114,7 +104,7 @@ impl IoDriver {
         let rings = if common.is_some() { env.workers() } else { 0 };
         let rings = (0..rings).map(|_| OnceLock::new()).collect();
         let engines = Engines { env: env.clone(), pool: pool.clone(), common, rings };
-        Ok(Self { env: env.clone(), engines: Arc::new(engines) })
+        Ok(Self { engines: Arc::new(engines) })
     }
 
     /// `uring` or `threads`.
@@ -130,11 +120,11 @@ impl IoDriver {
     pub async fn open_disk(&self, options: DiskOptions) -> io::Result<Arc<dyn Disk>> {
         #[cfg(any(test, feature = "faults"))]
         let path = options.path.clone();
-        let file = DiskFile::open(&self.env, options).await?;
+        let file = DiskFile::open(&self.engines.env, options).await?;
         let disk = self.assign(file).await?;
         #[cfg(any(test, feature = "faults"))]
         if let Some(faults) = crate::faults::Faults::of_process() {
-            return crate::faults::HeldDisk::open(&self.env, faults, disk, &path).await;
+            return crate::faults::HeldDisk::open(&self.engines.env, faults, disk, &path).await;
         }
         Ok(disk)
     }
@@ -145,7 +135,7 @@ impl IoDriver {
     /// As [`IoDriver::open_disk`].
     #[cfg(any(test, feature = "faults"))]
     pub async fn open_witnessed(&self, options: DiskOptions, witness: Arc<dyn Witness>) -> io::Result<Arc<dyn Disk>> {
-        let mut file = DiskFile::open(&self.env, options).await?;
+        let mut file = DiskFile::open(&self.engines.env, options).await?;
         file.witness = Some(witness);
         self.assign(file).await
     }
@@ -153,9 +143,9 @@ impl IoDriver {
     /// Assigns an open file to a worker.
     async fn assign(&self, file: DiskFile) -> io::Result<Arc<dyn Disk>> {
         if let Some(cache) = &file.write_cache {
-            cache.follow(&self.env);
+            cache.follow(&self.engines.env);
         }
-        let (env, engines) = (self.env.assign_near(Work::Disk, file.numa_node()), Arc::clone(&self.engines));
+        let (env, engines) = (self.engines.env.assign_near(Work::Disk, file.numa_node), Arc::clone(&self.engines));
         let (assigned, file) = env.run("disk ring", async move { (engines.for_disk(&file), file) }).await;
         Ok(Arc::new(OsDisk { env, file: Arc::new(file), engines: Arc::clone(&self.engines), assigned: assigned? }))
     }
@@ -190,7 +180,10 @@ impl OsDisk {
             Engine::Uring(_) => self.engines.local().unwrap_or(&self.assigned),
             threads => threads,
         };
-        engine.start(Arc::clone(&request));
+        match engine {
+            Engine::Uring(uring) => uring.submit(Arc::clone(&request)),
+            Engine::Threads(threads) => threads.submit(Arc::clone(&request)),
+        }
         request
     }
 
@@ -198,17 +191,17 @@ impl OsDisk {
         if let Err(error) = self.file.check_poison() {
             return ready(Err(error));
         }
-        Box::pin(DoneFuture(self.start(offset, bytes, body)))
+        self.start(offset, bytes, body).done()
     }
 }
 
 impl Disk for OsDisk {
     fn geometry(&self) -> Geometry {
-        self.file.geometry()
+        self.file.geometry
     }
 
     fn physical_sector(&self) -> u32 {
-        self.file.physical_sector()
+        self.file.physical_sector
     }
 
     fn is_write_through(&self) -> bool {
@@ -223,20 +216,20 @@ impl Disk for OsDisk {
     }
 
     fn attachment(&self) -> u64 {
-        self.file.attachment()
+        self.file.attachment
     }
 
     fn read(&self, offset: u64, into: BufMut) -> IoFuture<BufMut> {
         let bytes = into.len() as u64;
-        if let Err(error) = self.file.geometry().check("read", offset, bytes, std::iter::once(&*into)) {
+        if let Err(error) = self.file.geometry.check("read", offset, bytes, std::iter::once(&*into)) {
             return ready(Err(error));
         }
-        Box::pin(ReadFuture(self.start(offset, bytes, Body::Read(into))))
+        self.start(offset, bytes, Body::Read(into)).filled()
     }
 
     fn write(&self, offset: u64, data: Buf) -> IoFuture<()> {
         let bytes = data.len() as u64;
-        if let Err(error) = self.file.geometry().check("write", offset, bytes, std::iter::once(&*data)) {
+        if let Err(error) = self.file.geometry.check("write", offset, bytes, std::iter::once(&*data)) {
             return ready(Err(error));
         }
         self.write_body(offset, bytes, Body::Write(data))
@@ -244,7 +237,7 @@ impl Disk for OsDisk {
 
     fn write_vectored(&self, offset: u64, mut data: Vec<Buf>) -> IoFuture<()> {
         let bytes = data.iter().map(|piece| piece.len() as u64).sum();
-        if let Err(error) = self.file.geometry().check("write", offset, bytes, data.iter().map(|piece| &**piece)) {
+        if let Err(error) = self.file.geometry.check("write", offset, bytes, data.iter().map(|piece| &**piece)) {
             return ready(Err(error));
         }
         let body = if data.len() == 1 { Body::Write(data.swap_remove(0)) } else { Body::Gather(data) };
@@ -260,11 +253,11 @@ impl Disk for OsDisk {
         let request = Request::new(&self.file, 0, 0, Body::Flush);
         // SAFETY: no engine has the request.
         unsafe { request.run_blocking() };
-        Box::pin(DoneFuture(request))
+        request.done()
     }
 
     fn discard(&self, offset: u64, bytes: u64) -> IoFuture<()> {
-        if let Err(error) = self.file.geometry().check("discard", offset, bytes, std::iter::empty()) {
+        if let Err(error) = self.file.geometry.check("discard", offset, bytes, std::iter::empty()) {
             return ready(Err(error));
         }
         if let Err(error) = self.file.check_poison() {
@@ -277,7 +270,7 @@ impl Disk for OsDisk {
             // SAFETY: no engine has the request.
             env.blocking(move || as_disk_thread(|| unsafe { work.run_blocking() })).await;
         }));
-        Box::pin(DoneFuture(request))
+        request.done()
     }
 }
 

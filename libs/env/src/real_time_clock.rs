@@ -1,12 +1,12 @@
 //! The machine's real-time clock, read through sysfs.
 
-use crate::lock;
 use crate::os::boot_time_nanos;
 use crate::runtime::Moment;
+use parking_lot::Mutex;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// A broken clock can take a second to fail.
@@ -27,7 +27,7 @@ struct Clock {
 
 /// Milliseconds in steps of a second; `None` if the machine has no such clock. While it fails, the steady clock continues it.
 pub(crate) fn millis() -> Option<u64> {
-    let (mut clock, now) = (lock(CLOCK.as_ref()?), Moment(boot_time_nanos()));
+    let (mut clock, now) = (CLOCK.as_ref()?.lock(), Moment(boot_time_nanos()));
     if now >= clock.retry_at {
         match read(&clock.file) {
             Ok(millis) => clock.last = (now, millis),

@@ -2,16 +2,37 @@
 
 use crate::blocking::Queue;
 use crate::workers::{Placement, Work};
+use futures::FutureExt;
 use std::any::Any;
 use std::fmt;
 use std::future::Future;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// A boxed future that may move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Work for another thread. Its result is boxed, so that [`Runtime`] needs no type parameter.
+pub type BlockingWork = Box<dyn FnOnce() -> BlockingResult + Send>;
+/// What [`BlockingWork`] returns.
+pub type BlockingResult = Box<dyn Any + Send>;
+
+/// The threads that run blocking work.
+#[derive(Clone, Copy, Debug)]
+pub enum ThreadSet<'a> {
+    /// See [`Env::blocking`].
+    Any,
+    /// See [`Env::blocking_in`].
+    Queue(&'a Queue),
+    /// See [`Env::compute`].
+    Compute,
+    /// See [`Env::behind`].
+    LowPriority,
+}
 
 /// A point on a clock that never jumps and also runs while the host is suspended (CLOCK_BOOTTIME), in nanoseconds. P8
 /// measures its read window with it.
@@ -49,27 +70,9 @@ pub trait Runtime: Send + Sync + 'static {
     /// Completes at `at` or a little later.
     fn sleep_until(&self, at: Moment) -> BoxFuture<'static, ()>;
     /// Runs work that may block or burn CPU for long, away from the tasks.
-    fn blocking(
-        &self,
-        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
-    ) -> BoxFuture<'static, Box<dyn Any + Send>>;
-    /// Runs blocking work on the threads of a queue.
-    fn blocking_in(
-        &self,
-        _queue: &Queue,
-        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
-    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        self.blocking(work)
-    }
-    /// Runs work that only computes, on a number of threads that depends on the CPUs.
-    fn compute(
-        &self,
-        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
-    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        self.blocking(work)
-    }
-    /// Runs work that burns CPU and that no guest waits for, on what others leave of the processors.
-    fn behind(&self, work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> BoxFuture<'static, Box<dyn Any + Send>> {
+    fn blocking(&self, work: BlockingWork) -> BoxFuture<'static, BlockingResult>;
+    /// The same on particular threads, if it has any.
+    fn blocking_on(&self, _threads: ThreadSet<'_>, work: BlockingWork) -> BoxFuture<'static, BlockingResult> {
         self.blocking(work)
     }
     /// Its workers, if it has any.
@@ -185,27 +188,57 @@ impl Env {
     /// Runs work that may block, away from the tasks. Each call can take a thread, so the caller must bound their number. Otherwise, and
     /// if it may stop waiting, it uses [`Env::blocking_in`] or [`Env::compute`].
     pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let done = self.0.blocking(Box::new(move || Box::new(work()) as Box<dyn Any + Send>)).await;
-        *done.downcast::<T>().expect("blocking work returns its own type")
+        self.blocking_on(ThreadSet::Any, work).await
     }
 
     /// Runs work that may block on the few threads of `queue`. It is skipped if the future is dropped before its turn.
     pub async fn blocking_in<T: Send + 'static>(&self, queue: &Queue, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let done = self.0.blocking_in(queue, Box::new(move || Box::new(work()) as Box<dyn Any + Send>)).await;
-        *done.downcast::<T>().expect("blocking work returns its own type")
+        self.blocking_on(ThreadSet::Queue(queue), work).await
     }
 
     /// Runs work that computes for long and never blocks, away from the tasks. It is skipped if the future is dropped before its turn.
     pub async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let done = self.0.compute(Box::new(move || Box::new(work()) as Box<dyn Any + Send>)).await;
-        *done.downcast::<T>().expect("work returns its own type")
+        self.blocking_on(ThreadSet::Compute, work).await
     }
 
     /// Runs work that burns CPU and that no guest waits for, on what others leave of the processors. It takes no locks that others wait for:
     /// they would wait as long as it does.
     pub async fn behind<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        let done = self.0.behind(Box::new(move || Box::new(work()) as Box<dyn Any + Send>)).await;
-        *done.downcast::<T>().expect("work returns its own type")
+        self.blocking_on(ThreadSet::LowPriority, work).await
+    }
+
+    async fn blocking_on<T: Send + 'static>(
+        &self,
+        threads: ThreadSet<'_>,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let done = self.0.blocking_on(threads, Box::new(move || Box::new(work()))).await;
+        *done.downcast().expect("work returns its own type")
+    }
+
+    /// Runs `work` in a new task. Dropping the future cancels the task, and a panic is passed on to the caller.
+    pub fn run_as_task<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        work: BoxFuture<'static, T>,
+    ) -> BoxFuture<'static, T> {
+        let (done, outcome) = oneshot::channel();
+        let task = AbortOnDrop(
+            self.spawn(name, AssertUnwindSafe(work).catch_unwind().map(move |outcome| drop(done.send(outcome)))),
+        );
+        Box::pin(async move {
+            let _task = task;
+            joined(outcome).await
+        })
+    }
+}
+
+/// The result of work on another task or thread, whose panic is passed on.
+pub(crate) async fn joined<T>(outcome: oneshot::Receiver<std::thread::Result<T>>) -> T {
+    match outcome.await {
+        Ok(outcome) => outcome.unwrap_or_else(|panic| resume_unwind(panic)),
+        // The runtime is shutting down, and drops the caller too.
+        Err(_) => std::future::pending().await,
     }
 }
 

@@ -16,23 +16,13 @@ const BYTES: usize = WORDS * size_of::<u64>();
 const OWNER: &str = "owner";
 
 /// [`WORDS`] numbers, zero at first. A process that is killed leaves them as they were after some prefix of its stores.
-pub struct Scratch(Memory);
-
-enum Memory {
-    Private(Box<[AtomicU64]>),
-    Mapped(MmapRegion),
-}
+#[derive(Debug)]
+pub struct Scratch(MmapRegion);
 
 /// Memory that ends with its last handle.
 impl Default for Scratch {
     fn default() -> Self {
-        Self(Memory::Private((0..WORDS).map(|_| AtomicU64::new(0)).collect()))
-    }
-}
-
-impl std::fmt::Debug for Scratch {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Scratch").finish_non_exhaustive()
+        Self(MmapRegion::new(BYTES).expect("memory is available"))
     }
 }
 
@@ -55,8 +45,7 @@ impl Scratch {
             // Written, not extended: a store into a hole of a full file system raises SIGBUS.
             file.write_all_at(&vec![0; BYTES], 0)?;
         }
-        let region = MmapRegion::from_file(FileOffset::new(file, 0), BYTES).map_err(io::Error::other)?;
-        Ok(Self(Memory::Mapped(region)))
+        MmapRegion::from_file(FileOffset::new(file, 0), BYTES).map(Self).map_err(io::Error::other)
     }
 
     /// The word at `index`, which is below [`WORDS`].
@@ -70,10 +59,7 @@ impl Scratch {
     }
 
     fn word(&self, index: usize) -> &AtomicU64 {
-        match &self.0 {
-            Memory::Private(words) => &words[index],
-            Memory::Mapped(region) => region.get_atomic_ref(index * size_of::<u64>()).expect("an index below WORDS"),
-        }
+        self.0.get_atomic_ref(index * size_of::<u64>()).expect("an index below WORDS")
     }
 }
 

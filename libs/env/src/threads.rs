@@ -4,9 +4,10 @@
 
 use crate::exit_monitor::as_disk_thread;
 use crate::os_disk::Request;
+use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Threads per disk, and so its queue depth. They are not shared, because a stalled disk blocks all of them.
 const THREADS: usize = 8;
@@ -27,12 +28,7 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     requests: VecDeque<Arc<Request>>,
-    idle: usize,
     closed: bool,
-}
-
-fn lock(shared: &Shared) -> MutexGuard<'_, Queue> {
-    shared.queue.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Threads {
@@ -48,39 +44,25 @@ impl Threads {
 
     pub(crate) fn submit(&self, request: Arc<Request>) {
         let shared = &self.0.0;
-        let wake = {
-            let mut queue = lock(shared);
-            queue.requests.push_back(request);
-            queue.idle > 0
-        };
-        if wake {
-            shared.added.notify_one();
-        }
+        shared.queue.lock().requests.push_back(request);
+        shared.added.notify_one();
     }
 }
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        lock(&self.0).closed = true;
+        self.0.queue.lock().closed = true;
         self.0.added.notify_all();
     }
 }
 
 fn serve(shared: &Shared) {
-    let mut queue = lock(shared);
     loop {
-        if let Some(request) = queue.requests.pop_front() {
-            drop(queue);
-            // SAFETY: the queue handed the request to this thread alone.
-            unsafe { request.run_blocking() };
-            drop(request);
-            queue = lock(shared);
-        } else if queue.closed {
-            return;
-        } else {
-            queue.idle += 1;
-            queue = shared.added.wait(queue).unwrap_or_else(PoisonError::into_inner);
-            queue.idle -= 1;
-        }
+        let mut queue = shared.queue.lock();
+        shared.added.wait_while(&mut queue, |queue| queue.requests.is_empty() && !queue.closed);
+        let Some(request) = queue.requests.pop_front() else { return };
+        drop(queue);
+        // SAFETY: the queue handed the request to this thread alone.
+        unsafe { request.run_blocking() };
     }
 }

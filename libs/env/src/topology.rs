@@ -1,12 +1,9 @@
 //! The CPUs and NUMA nodes of the machine, and the node on which each worker runs (docs/design/scheduling.md#workers).
-#![allow(unsafe_code)]
 
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::OnceLock;
-
-/// CPUs that an affinity mask can name.
-const CPUS_MAX: usize = 8 * size_of::<libc::cpu_set_t>();
 
 /// The CPUs of the process; set before the first thread is restricted to a node.
 static PROCESS_CPUS: OnceLock<BTreeSet<usize>> = OnceLock::new();
@@ -76,37 +73,28 @@ fn parse_cpu_list(text: &str) -> Option<BTreeSet<usize>> {
     let mut cpus = BTreeSet::new();
     for range in text.trim().split_terminator(',') {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
-        cpus.extend(first.parse().ok()?..=last.parse::<usize>().ok()?.min(CPUS_MAX - 1));
+        cpus.extend(first.parse().ok()?..=last.parse::<usize>().ok()?.min(CpuSet::MAX_CPU - 1));
     }
     Some(cpus)
 }
 
-/// The CPUs of the calling thread; empty if the machine has more than [`CPUS_MAX`].
+/// The CPUs of the calling thread; empty if the machine has more than [`CpuSet::MAX_CPU`].
 fn affinity() -> BTreeSet<usize> {
-    // SAFETY: the set is an array of integers, whose size the kernel is given. All CPU numbers are inside it.
-    unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::sched_getaffinity(0, size_of_val(&set), &raw mut set);
-        (0..CPUS_MAX).filter(|&cpu| libc::CPU_ISSET(cpu, &set)).collect()
-    }
+    sched_getaffinity(None).map_or_default(|set| (0..CpuSet::MAX_CPU).filter(|&cpu| set.is_set(cpu)).collect())
 }
 
 fn set_affinity(cpus: &BTreeSet<usize>) {
-    // SAFETY: as in `affinity`.
-    let result = unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        cpus.range(..CPUS_MAX).for_each(|&cpu| libc::CPU_SET(cpu, &mut set));
-        libc::sched_setaffinity(0, size_of_val(&set), &raw const set)
-    };
-    if result != 0 {
-        tracing::debug!(error = %std::io::Error::last_os_error(), "cannot set the CPU affinity of a thread");
+    let mut set = CpuSet::new();
+    cpus.range(..CpuSet::MAX_CPU).for_each(|&cpu| set.set(cpu));
+    if let Err(error) = sched_setaffinity(None, &set) {
+        tracing::debug!(%error, "cannot set the CPU affinity of a thread");
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::TempDir;
+    use tempfile::TempDir;
 
     fn cpus(list: &str) -> BTreeSet<usize> {
         parse_cpu_list(list).expect("a list")
@@ -119,7 +107,7 @@ mod tests {
 
     #[test]
     fn workers_are_divided_among_numa_nodes_by_their_allowed_cpus() {
-        let sysfs = TempDir::new("topology");
+        let sysfs = TempDir::with_prefix("topology").expect("a directory");
         // Node 1 has only memory.
         for (name, list) in [("node0", "0-3,8-11\n"), ("node1", "\n"), ("node2", "4-7,12-15\n"), ("power", "0\n")] {
             write(&sysfs.path().join(name).join("cpulist"), list);
@@ -139,7 +127,7 @@ mod tests {
 
     #[test]
     fn a_disk_is_on_the_numa_node_of_its_controller() {
-        let sysfs = TempDir::new("controllers");
+        let sysfs = TempDir::with_prefix("controllers").expect("a directory");
         for (controller, text, node) in [("a", "1\n", Some(1)), ("b", "-1\n", None)] {
             let partition = sysfs.path().join(controller).join("nvme/nvme0n1/nvme0n1p1");
             write(&partition.join("size"), "1\n");

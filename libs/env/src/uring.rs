@@ -29,12 +29,14 @@ use crate::runtime::Env;
 use futures::task::AtomicWaker;
 use io_uring::types::{Fd, FsyncFlags};
 use io_uring::{IoUring, Probe, opcode, squeue};
+use parking_lot::Mutex;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -73,13 +75,9 @@ struct Queue {
 }
 
 impl Shared {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn change(&self, change: impl FnOnce(&mut Queue)) {
         let wake = {
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             change(&mut queue);
             !std::mem::replace(&mut queue.scheduled, true)
         };
@@ -101,7 +99,7 @@ impl Uring {
         let uring = make_ring()?;
         let shared = Arc::new(Shared::default());
         let ring = Ring::new(uring, Arc::clone(&shared), pool)?;
-        let descriptor = RingDescriptor(ring.uring.as_raw_fd());
+        let descriptor = ring.uring.as_raw_fd();
         // SAFETY: `Driver` drops the registration before the ring that owns the descriptor, which never changes.
         let ready = unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) }?;
         let driver = Driver { ready, ring, yielded: false };
@@ -133,17 +131,9 @@ fn make_ring() -> io::Result<IoUring> {
     modern.build(IN_FLIGHT_MAX).or_else(|_| builder.build(IN_FLIGHT_MAX))
 }
 
-struct RingDescriptor(RawFd);
-
-impl AsRawFd for RingDescriptor {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0
-    }
-}
-
 /// The task. Field order matters: the registration goes before the ring whose descriptor it names.
 struct Driver {
-    ready: AsyncFd<RingDescriptor>,
+    ready: AsyncFd<RawFd>,
     ring: Ring,
     yielded: bool,
 }
@@ -151,7 +141,7 @@ struct Driver {
 impl Driver {
     /// Whether the ready tasks should run before what is queued is submitted.
     fn should_wait(&self) -> bool {
-        !self.yielded && self.ring.shared.queue().scheduled
+        !self.yielded && self.ring.shared.queue.lock().scheduled
     }
 }
 
@@ -248,7 +238,7 @@ impl Ring {
     /// Takes what the callers left.
     fn take(&mut self) {
         {
-            let mut queue = self.shared.queue();
+            let mut queue = self.shared.queue.lock();
             queue.scheduled = false;
             self.closed = queue.closed;
             std::mem::swap(&mut queue.requests, &mut self.taken);
@@ -357,7 +347,7 @@ impl Ring {
 impl Drop for Ring {
     fn drop(&mut self) {
         self.take();
-        self.shared.queue().gone = true;
+        self.shared.queue.lock().gone = true;
         // What came between the two lines above.
         self.take();
         loop {
@@ -392,7 +382,9 @@ fn register_arena(uring: &IoUring, pool: &BufPool) -> Option<(usize, usize)> {
     // SAFETY: the arena lives as long as the pool, and the ring holds the pool.
     let register = || unsafe { uring.submitter().register_buffers(&pieces) };
     let result = register().or_else(|error| {
-        raise_memlock_limit();
+        let maximum = getrlimit(Resource::Memlock).maximum;
+        // A refusal shows in the registration that follows.
+        let _ = setrlimit(Resource::Memlock, Rlimit { current: maximum, maximum });
         register().map_err(|_| error)
     });
     match result {
@@ -400,17 +392,6 @@ fn register_arena(uring: &IoUring, pool: &BufPool) -> Option<(usize, usize)> {
         Err(error) => {
             tracing::warn!(bytes, %error, "I/O memory is not registered with the kernel (raise `ulimit -l`)");
             None
-        }
-    }
-}
-
-fn raise_memlock_limit() {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: `limit` is valid for the calls. A refusal shows in the registration that follows.
-    unsafe {
-        if libc::getrlimit(libc::RLIMIT_MEMLOCK, &raw mut limit) == 0 {
-            limit.rlim_cur = limit.rlim_max;
-            libc::setrlimit(libc::RLIMIT_MEMLOCK, &raw const limit);
         }
     }
 }

@@ -8,19 +8,17 @@
 mod assignment;
 mod balance;
 
-use crate::blocking::Queue;
 use crate::os::{self, OsRuntime};
-use crate::runtime::{AbortOnDrop, BoxFuture, Env, Moment, Runtime, TaskHandle};
+use crate::runtime::{BlockingResult, BlockingWork, BoxFuture, Env, Moment, Runtime, TaskHandle, ThreadSet};
 use crate::topology::{self, NumaNode};
 use assignment::{Assignment, Balancer, CpuClock};
 use futures::FutureExt;
-use std::any::Any;
+use parking_lot::Mutex;
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
@@ -154,10 +152,6 @@ impl Group {
     fn current(&self) -> Option<usize> {
         CURRENT.get().filter(|(group, _)| *group == self.id).map(|(_, number)| number)
     }
-
-    fn assigned(&self) -> MutexGuard<'_, Vec<Assigned>> {
-        self.assigned.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// The worker with the least of this work, preferably a near one. Ties go to the one with the least work of all kinds.
@@ -177,7 +171,7 @@ enum Target {
 
 impl Target {
     fn assigned(group: &Arc<Group>, work: Work, numa_node: Option<usize>) -> Self {
-        let mut assigned = group.assigned();
+        let mut assigned = group.assigned.lock();
         let is_near = |number: usize| group.workers[number].numa_node == numa_node;
         let number = group.current().unwrap_or_else(|| least_loaded(&assigned, work, is_near));
         assigned[number][work as usize] += 1;
@@ -267,30 +261,12 @@ impl Runtime for Placement {
         Box::pin(sleep)
     }
 
-    fn blocking(
-        &self,
-        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
-    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
+    fn blocking(&self, work: BlockingWork) -> BoxFuture<'static, BlockingResult> {
         self.group.control.blocking(work)
     }
 
-    fn blocking_in(
-        &self,
-        queue: &Queue,
-        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
-    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        self.group.control.blocking_in(queue, work)
-    }
-
-    fn compute(
-        &self,
-        work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>,
-    ) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        self.group.control.compute(work)
-    }
-
-    fn behind(&self, work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> BoxFuture<'static, Box<dyn Any + Send>> {
-        self.group.control.behind(work)
+    fn blocking_on(&self, threads: ThreadSet<'_>, work: BlockingWork) -> BoxFuture<'static, BlockingResult> {
+        self.group.control.blocking_on(threads, work)
     }
 
     fn placement(&self) -> Option<&Placement> {
@@ -392,17 +368,7 @@ impl Env {
         if self.placement().is_none_or(|it| it.movable().is_none() && it.worker() == it.group.current()) {
             return work;
         }
-        let (done, outcome) = oneshot::channel();
-        let work = AssertUnwindSafe(work).catch_unwind().map(move |outcome| drop(done.send(outcome)));
-        let task = AbortOnDrop(self.spawn(name, work));
-        Box::pin(async move {
-            let _task = task;
-            match outcome.await {
-                Ok(outcome) => outcome.unwrap_or_else(|panic| resume_unwind(panic)),
-                // The process is shutting down.
-                Err(_) => std::future::pending().await,
-            }
-        })
+        self.run_as_task(name, work)
     }
 
     /// The load of each worker, by number.
@@ -415,7 +381,7 @@ impl Env {
             disks: assigned[Work::Disk as usize],
             connections: assigned[Work::GuestConnection as usize] + assigned[Work::BulkConnection as usize],
         };
-        group.workers.iter().zip(&*group.assigned()).map(load).collect()
+        group.workers.iter().zip(&*group.assigned.lock()).map(load).collect()
     }
 }
 

@@ -4,8 +4,9 @@
 //! of short calls therefore starts hundreds. It also uses them in turn, so that none is ever idle for long enough to end.
 
 use crate::topology::unbind_thread;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::ThreadId;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -29,13 +30,9 @@ impl Pool {
         Self { idle: Arc::default(), idle_for }
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs `task` in the context of `runtime`. Returns it if no thread can be started.
     pub(crate) fn run(&self, runtime: &Handle, task: Task) -> Result<(), Task> {
-        let idle = self.idle().pop();
+        let idle = self.idle.lock().pop();
         match idle.map(|(_, thread)| thread).or_else(|| self.start_thread(runtime.clone())) {
             Some(thread) => thread.send(task).map_err(|error| error.0),
             None => Err(task),
@@ -57,11 +54,11 @@ impl Pool {
         let id = std::thread::current().id();
         loop {
             if let Ok(task) = tasks.recv_timeout(self.idle_for) {
-                task(&|| self.idle().push((id, own.clone())));
+                task(&|| self.idle.lock().push((id, own.clone())));
                 continue;
             }
             // A thread that is no longer listed is about to get a task.
-            let mut idle = self.idle();
+            let mut idle = self.idle.lock();
             if let Some(position) = idle.iter().position(|(other, _)| *other == id) {
                 idle.remove(position);
                 return;
@@ -102,7 +99,7 @@ mod tests {
 
         let pool = Pool::new(Duration::from_millis(50));
         burst(&pool, 20).await;
-        while pool.idle().len() > 1 {
+        while pool.idle.lock().len() > 1 {
             burst(&pool, 1).await;
         }
     }

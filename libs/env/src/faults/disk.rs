@@ -4,17 +4,18 @@
 //! flush began. A flush that has returned removes the notes of all writes that were complete when it began. After a loss of
 //! power, opening puts back what the notes hold, but for the sectors that the loss has left: see [`Keep`].
 
-use super::{Faults, lock};
+use super::Faults;
 use crate::buf::{Buf, BufMut};
 use crate::disk::{Disk, Geometry, IoFuture, ready};
 use crate::memory::Keep;
 use crate::runtime::Env;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::future::Future;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Bytes of a record before what it replaces: number, offset, length, whether the replaced bytes follow (else: zeroes).
@@ -242,9 +243,9 @@ impl Held {
         if old.iter().all(|byte| *byte == 0) {
             self.faults.room()?;
         }
-        let number = lock(&self.notes).begin(offset, old.to_vec())?;
+        let number = self.notes.lock().begin(offset, old.to_vec())?;
         let written = self.disk.write_vectored(offset, data).await;
-        lock(&self.notes).in_flight.remove(&number);
+        self.notes.lock().in_flight.remove(&number);
         written
     }
 
@@ -253,7 +254,7 @@ impl Held {
             return Ok(());
         }
         let (below, path) = {
-            let mut notes = lock(&self.notes);
+            let mut notes = self.notes.lock();
             (notes.turn()?, notes.path.clone())
         };
         self.disk.flush().await?;

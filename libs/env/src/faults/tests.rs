@@ -7,8 +7,8 @@ use crate::file::{Directory, OsDirectory};
 use crate::memory::MemoryDisk;
 use crate::os::OsRuntime;
 use crate::runtime::Env;
-use crate::testing::TempDir;
 use std::time::Duration;
+use tempfile::TempDir;
 
 const SECTOR: usize = 512;
 
@@ -20,7 +20,11 @@ struct Host {
 
 impl Host {
     fn new(name: &str) -> Self {
-        Self { dir: TempDir::new(name), disk: MemoryDisk::new(1 << 20, SECTOR as u32), env: OsRuntime::current() }
+        Self {
+            dir: TempDir::with_prefix(name).expect("a directory"),
+            disk: MemoryDisk::new(1 << 20, SECTOR as u32),
+            env: OsRuntime::current(),
+        }
     }
 
     fn tell(&self, name: &str, text: &str) {
@@ -110,7 +114,7 @@ async fn a_flush_covers_what_was_complete_when_it_began_and_a_lying_one_nothing(
 
 #[test]
 fn a_write_that_was_under_way_when_a_flush_began_is_not_covered_by_it() {
-    let dir = TempDir::new("notes");
+    let dir = TempDir::with_prefix("notes").expect("a directory");
     let faults_dir = dir.path().join("held");
     std::fs::create_dir_all(&faults_dir).expect("a directory");
     let path = faults_dir.join("d.undo");
@@ -157,7 +161,10 @@ async fn requests_hang_while_the_disk_does_and_a_full_one_takes_no_new_bytes() {
 
 #[tokio::test]
 async fn appended_bytes_go_with_power_until_they_are_synced_and_cut_ones_come_back() {
-    let (dir, faults_dir) = (TempDir::new("files"), TempDir::new("files-faults"));
+    let (dir, faults_dir) = (
+        TempDir::with_prefix("files").expect("a directory"),
+        TempDir::with_prefix("files-faults").expect("a directory"),
+    );
     let env = OsRuntime::current();
     let path = dir.path().join("log");
     let tell = |name: &str, text: &str| std::fs::write(faults_dir.path().join(name), text).expect("a file");

@@ -1,12 +1,13 @@
 //! A directory in memory with the operating system's promises and no more: what was not synced may vanish.
 
 use super::{AppendFile, Directory, check_name};
-use crate::error::{EnvError, file_error};
+use crate::error::{crashed, file_error, poisoned};
 use crate::runtime::BoxFuture;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// When a failing operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,34 +45,30 @@ impl MemoryDirectory {
         Self::default()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Operations that changed something (replace, append, sync, truncate, remove, creation) since the start.
     pub fn operations(&self) -> u64 {
-        self.state().operations
+        self.0.lock().operations
     }
 
     /// Makes the `nth` changing operation from now (1 = the next) fail with `errno`.
     pub fn fail_nth(&self, nth: u64, at: FaultAt, errno: i32) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.fault = Some((state.operations + nth, at, errno));
     }
 
     /// Takes a planned failure back.
     pub fn heal(&self) {
-        self.state().fault = None;
+        self.0.lock().fault = None;
     }
 
     /// The process dies: open handles are dead, every answered call stays.
     pub fn crash_process(&self) {
-        self.state().crashes += 1;
+        self.0.lock().crashes += 1;
     }
 
     /// The host loses power: of what was appended and not synced, any prefix (chosen by `seed`) stays.
     pub fn power_off(&self, seed: u64) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.crashes += 1;
         let mut seed = seed;
         for content in state.files.values_mut() {
@@ -81,7 +78,7 @@ impl MemoryDirectory {
     }
 
     fn change<T>(&self, work: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.operations += 1;
         let fault = state.fault.filter(|&(nth, _, _)| nth == state.operations);
         match fault {
@@ -119,7 +116,7 @@ fn ready<T: Send + 'static>(
 
 impl Directory for MemoryDirectory {
     fn read(&self, name: &str) -> BoxFuture<'static, io::Result<Option<Vec<u8>>>> {
-        ready("read", name, || Ok(self.state().files.get(name).map(|content| content.bytes.clone())))
+        ready("read", name, || Ok(self.0.lock().files.get(name).map(|content| content.bytes.clone())))
     }
 
     fn replace_atomic(&self, name: &str, bytes: Vec<u8>) -> BoxFuture<'static, io::Result<()>> {
@@ -133,13 +130,13 @@ impl Directory for MemoryDirectory {
 
     fn append(&self, name: &str) -> BoxFuture<'static, io::Result<Box<dyn AppendFile>>> {
         ready("open", name, || {
-            if !self.state().files.contains_key(name) {
+            if !self.0.lock().files.contains_key(name) {
                 self.change(|state| {
                     state.files.insert(name.to_owned(), Content::default());
                     Ok(())
                 })?;
             }
-            let state = self.state();
+            let state = self.0.lock();
             let bytes = state.files.get(name).map_or(0, |content| content.bytes.len() as u64);
             let file = MemoryAppendFile {
                 directory: self.clone(),
@@ -162,7 +159,7 @@ impl Directory for MemoryDirectory {
     }
 
     fn list(&self) -> BoxFuture<'static, io::Result<Vec<String>>> {
-        let names = self.state().files.keys().cloned().collect();
+        let names = self.0.lock().files.keys().cloned().collect();
         Box::pin(std::future::ready(Ok(names)))
     }
 }
@@ -176,51 +173,33 @@ struct MemoryAppendFile {
 }
 
 impl MemoryAppendFile {
-    fn change(
-        &mut self,
-        operation: &'static str,
-        work: impl FnOnce(&mut Content) -> io::Result<()>,
-    ) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(std::future::ready(self.change_now(operation, work)))
-    }
-
-    fn change_now(
-        &mut self,
-        operation: &'static str,
-        work: impl FnOnce(&mut Content) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let what = || self.name.clone();
+    fn change(&mut self, operation: &'static str, work: impl FnOnce(&mut Content) -> io::Result<()>) -> io::Result<()> {
         if self.poisoned {
-            return Err(EnvError::Poisoned { what: what() }.into_io());
+            return Err(poisoned(&self.name));
         }
-        if self.directory.state().crashes != self.crashes {
-            return Err(EnvError::Crashed { what: what() }.into_io());
+        if self.directory.0.lock().crashes != self.crashes {
+            return Err(crashed(&self.name));
         }
         let result = self.directory.change(|state| {
             let content = state.files.get_mut(&self.name).ok_or(io::ErrorKind::NotFound)?;
             work(content)?;
             Ok(content.bytes.len() as u64)
         });
-        match result {
-            Ok(bytes) => {
-                self.bytes = bytes;
-                Ok(())
-            }
-            Err(source) => Err(file_error(operation, Path::new(&self.name), source)),
-        }
+        self.bytes = result.map_err(|source| file_error(operation, Path::new(&self.name), source))?;
+        Ok(())
     }
 }
 
 impl AppendFile for MemoryAppendFile {
     fn append(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, io::Result<()>> {
         let before = self.bytes;
-        let result = self.change_now("append to", |content| {
+        let result = self.change("append to", |content| {
             content.bytes.extend_from_slice(&bytes);
             Ok(())
         });
         if result.is_err() {
             // As on the operating system: the file is cut back to where it was.
-            if let Some(content) = self.directory.state().files.get_mut(&self.name) {
+            if let Some(content) = self.directory.0.lock().files.get_mut(&self.name) {
                 content.bytes.truncate(usize::try_from(before).expect("in memory"));
             }
         }
@@ -228,7 +207,7 @@ impl AppendFile for MemoryAppendFile {
     }
 
     fn sync(&mut self) -> BoxFuture<'_, io::Result<()>> {
-        let result = self.change_now("sync", |content| {
+        let result = self.change("sync", |content| {
             content.synced.clone_from(&content.bytes);
             Ok(())
         });
@@ -237,14 +216,15 @@ impl AppendFile for MemoryAppendFile {
     }
 
     fn truncate(&mut self, bytes: u64) -> BoxFuture<'_, io::Result<()>> {
-        self.change("truncate", move |content| {
+        let result = self.change("truncate", move |content| {
             let bytes = usize::try_from(bytes).map_err(|_| io::ErrorKind::InvalidInput)?;
             if bytes > content.bytes.len() {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
             content.bytes.truncate(bytes);
             Ok(())
-        })
+        });
+        Box::pin(std::future::ready(result))
     }
 
     fn bytes(&self) -> u64 {

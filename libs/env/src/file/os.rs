@@ -1,16 +1,16 @@
 //! Files of the operating system. Every call is one piece of blocking work.
 
 use super::{AppendFile, Directory, check_name};
-use crate::error::{EnvError, file_error};
+use crate::error::{file_error, poisoned};
 #[cfg(any(test, feature = "faults"))]
 use crate::faults::{self, Faults};
-use crate::lock;
 use crate::runtime::{BoxFuture, Env};
+use parking_lot::Mutex;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// A directory of the operating system; cheap to clone.
 #[derive(Clone)]
@@ -89,7 +89,7 @@ fn sync_directory(path: &Path) -> io::Result<()> {
 
 impl Inner {
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let _one = lock(&self.changing);
+        let _one = self.changing.lock();
         let target = self.path.join(name);
         let temporary = self.path.join(format!(".{name}.new"));
         #[cfg(any(test, feature = "faults"))]
@@ -110,7 +110,7 @@ impl Inner {
     }
 
     fn open_append(&self, name: &str) -> io::Result<OpenFile> {
-        let _one = lock(&self.changing);
+        let _one = self.changing.lock();
         let path = self.path.join(name);
         let fail = |source| file_error("open", &path, source);
         let existed = path.try_exists().map_err(fail)?;
@@ -123,7 +123,7 @@ impl Inner {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let _one = lock(&self.changing);
+        let _one = self.changing.lock();
         let path = self.path.join(name);
         #[cfg(any(test, feature = "faults"))]
         if let Some(faults) = Faults::of_process() {
@@ -237,10 +237,8 @@ impl OsAppendFile {
         work: impl FnOnce(&mut OpenFile) -> io::Result<()> + Send + 'static,
     ) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
-            let file = self.file.take().filter(|file| !file.poisoned);
-            let Some(mut file) = file else {
-                return Err(EnvError::Poisoned { what: self.path.display().to_string() }.into_io());
-            };
+            let mut file =
+                self.file.take().filter(|file| !file.poisoned).ok_or_else(|| poisoned(self.path.display()))?;
             let (file, result) = self
                 .env
                 .blocking(move || {

@@ -1,10 +1,10 @@
 use super::*;
 use crate::os::OsRuntime;
-use crate::testing::TempDir;
 use std::sync::Arc;
+use tempfile::TempDir;
 
 async fn both() -> (TempDir, Vec<Arc<dyn Directory>>) {
-    let temp = TempDir::new("files");
+    let temp = TempDir::with_prefix("files").expect("a directory");
     let os = OsDirectory::open(&OsRuntime::current(), temp.path().join("a/b")).await.expect("made with its parents");
     (temp, vec![Arc::new(os), Arc::new(MemoryDirectory::new())])
 }

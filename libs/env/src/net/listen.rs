@@ -2,7 +2,7 @@
 
 use super::Stream;
 use crate::descriptors::{self, Purpose};
-use crate::error::{EnvError, file_error};
+use crate::error::file_error;
 use std::ffi::CString;
 use std::future::poll_fn;
 use std::io;
@@ -110,27 +110,21 @@ impl Listener {
     /// `AddrInUse` when somebody listens there, `AlreadyExists` when the file is no socket, `NotFound` for an unknown
     /// group, and those of the operating system.
     pub async fn unix(path: impl Into<PathBuf>, options: &UnixOptions) -> io::Result<Self> {
-        let path: PathBuf = path.into();
-        remove_stale(&path).await?;
-        let fail = |operation| move |source| (operation, source);
-        let listen = || -> Result<(UnixListener, SocketFile), (&'static str, io::Error)> {
-            let group = options.group_id().map_err(fail("find the group of"))?;
-            let socket = UnixSocket::new_stream().map_err(fail("create"))?;
-            socket.bind(&path).map_err(fail("bind"))?;
-            // From here on the file is removed again if anything fails.
-            let identity = identity(&path).map_err(fail("inspect"))?;
-            let file = SocketFile { path: path.clone(), identity };
-            // The group first: were the mode set first, the old group could connect for a moment (it cannot: nobody
-            // listens yet; the order costs nothing).
-            if let Some(group) = group {
-                std::os::unix::fs::chown(&path, None, Some(group)).map_err(fail("set the group of"))?;
-            }
-            let mode = std::fs::Permissions::from_mode(options.mode & 0o777);
-            std::fs::set_permissions(&path, mode).map_err(fail("set the mode of"))?;
-            Ok((socket.listen(BACKLOG).map_err(fail("listen on"))?, file))
-        };
-        let (listener, file) = listen().map_err(|(operation, source)| file_error(operation, &path, source))?;
-        Ok(Self::Unix(listener, file))
+        let path = &path.into();
+        remove_stale(path).await?;
+        let fail = |operation| move |source| file_error(operation, path, source);
+        let group = options.group_id().map_err(fail("find the group of"))?;
+        let socket = UnixSocket::new_stream().map_err(fail("create"))?;
+        socket.bind(path).map_err(fail("bind"))?;
+        // From here on the file is removed again if anything fails.
+        let identity = identity(path).map_err(fail("inspect"))?;
+        let file = SocketFile { path: path.clone(), identity };
+        if let Some(group) = group {
+            std::os::unix::fs::chown(path, None, Some(group)).map_err(fail("set the group of"))?;
+        }
+        let mode = std::fs::Permissions::from_mode(options.mode & 0o777);
+        std::fs::set_permissions(path, mode).map_err(fail("set the mode of"))?;
+        Ok(Self::Unix(socket.listen(BACKLOG).map_err(fail("listen on"))?, file))
     }
 
     /// A listener in memory and the way to connect to it; each direction of a connection holds `bytes`.
@@ -214,12 +208,7 @@ async fn remove_stale(path: &Path) -> io::Result<()> {
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         // Somebody listens, or has a full backlog, or does not let us connect: not ours to remove.
-        _ => Err(EnvError::File {
-            operation: "listen on",
-            path: path.to_owned(),
-            source: io::ErrorKind::AddrInUse.into(),
-        }
-        .into_io()),
+        _ => Err(file_error("listen on", path, io::ErrorKind::AddrInUse.into())),
     }
 }
 

@@ -1,11 +1,12 @@
 //! A connected pair of byte streams in memory, with the readiness calls sockets have. Bound: the capacity per direction.
 
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::io::{self, IoSlice, IoSliceMut, Read};
+use std::io::{self, IoSlice, Read};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// One end of a memory stream.
@@ -14,6 +15,7 @@ pub struct Pipe {
     outgoing: Arc<Mutex<Direction>>,
 }
 
+#[derive(Default)]
 struct Direction {
     bytes: VecDeque<u8>,
     capacity: usize,
@@ -26,17 +28,6 @@ struct Direction {
 }
 
 impl Direction {
-    fn new(capacity: usize) -> Self {
-        Self {
-            bytes: VecDeque::new(),
-            capacity: capacity.max(1),
-            ended: false,
-            refused: false,
-            discards_on_close: false,
-            waiting: Vec::new(),
-        }
-    }
-
     fn wait(&mut self, context: &Context<'_>) {
         if !self.waiting.iter().any(|waker| waker.will_wake(context.waker())) {
             self.waiting.push(context.waker().clone());
@@ -56,19 +47,15 @@ impl Direction {
     }
 }
 
-fn lock(direction: &Mutex<Direction>) -> MutexGuard<'_, Direction> {
-    direction.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Pipe {
     pub(super) fn pair(capacity: usize) -> (Self, Self) {
-        let one = Arc::new(Mutex::new(Direction::new(capacity)));
-        let other = Arc::new(Mutex::new(Direction::new(capacity)));
+        let [one, other] =
+            [(); 2].map(|()| Arc::new(Mutex::new(Direction { capacity: capacity.max(1), ..Direction::default() })));
         (Self { incoming: Arc::clone(&one), outgoing: Arc::clone(&other) }, Self { incoming: other, outgoing: one })
     }
 
     pub(super) fn try_read(&self, into: &mut [u8]) -> io::Result<usize> {
-        let mut direction = lock(&self.incoming);
+        let mut direction = self.incoming.lock();
         if direction.refused {
             return Ok(0);
         }
@@ -83,21 +70,8 @@ impl Pipe {
         Ok(count)
     }
 
-    pub(super) fn try_read_vectored(&self, into: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        let mut total = 0;
-        for piece in into.iter_mut().filter(|piece| !piece.is_empty()) {
-            match self.try_read(piece) {
-                Ok(count) if count == piece.len() => total += count,
-                Ok(count) => return Ok(total + count),
-                Err(_) if total > 0 => break,
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(total)
-    }
-
     pub(super) fn try_write(&self, from: &[u8]) -> io::Result<usize> {
-        let mut direction = lock(&self.outgoing);
+        let mut direction = self.outgoing.lock();
         if direction.refused || direction.ended {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
@@ -110,7 +84,7 @@ impl Pipe {
         Ok(count)
     }
 
-    pub(super) fn try_write_vectored(&self, from: &[IoSlice<'_>]) -> io::Result<usize> {
+    fn try_write_vectored(&self, from: &[IoSlice<'_>]) -> io::Result<usize> {
         let mut total = 0;
         for piece in from.iter().filter(|piece| !piece.is_empty()) {
             match self.try_write(piece) {
@@ -128,7 +102,7 @@ impl Pipe {
         context: &Context<'_>,
         is_ready: impl Fn(&Direction) -> bool,
     ) -> Poll<io::Result<()>> {
-        let mut direction = lock(direction);
+        let mut direction = direction.lock();
         if is_ready(&direction) {
             return Poll::Ready(Ok(()));
         }
@@ -145,25 +119,25 @@ impl Pipe {
     }
 
     pub(super) fn finish_writing(&self) {
-        let mut direction = lock(&self.outgoing);
+        let mut direction = self.outgoing.lock();
         direction.ended = true;
         direction.wake();
     }
 
     pub(super) fn discard_on_close(&self) {
-        lock(&self.outgoing).discards_on_close = true;
+        self.outgoing.lock().discards_on_close = true;
     }
 
     /// Whether the other end has closed after [`Stream::discard_on_close`](super::Stream::discard_on_close). A simulated
     /// network then stops retransmitting its bytes.
     pub fn is_discarded(&self) -> bool {
-        let direction = lock(&self.incoming);
+        let direction = self.incoming.lock();
         direction.ended && direction.discards_on_close
     }
 
     pub(super) fn cut(&self) {
         self.finish_writing();
-        let mut direction = lock(&self.incoming);
+        let mut direction = self.incoming.lock();
         direction.refused = true;
         direction.wake();
     }
@@ -177,21 +151,8 @@ impl Drop for Pipe {
 
 impl AsyncRead for Pipe {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match self.try_read(into.initialize_unfilled()) {
-            Ok(count) => {
-                into.advance(count);
-                Poll::Ready(Ok(()))
-            }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                match Self::poll_ready(&self.incoming, context, Direction::is_readable) {
-                    // Something came between the two looks; come again at once.
-                    Poll::Ready(_) => context.waker().wake_by_ref(),
-                    Poll::Pending => {}
-                }
-                Poll::Pending
-            }
-            Err(error) => Poll::Ready(Err(error)),
-        }
+        ready!(Self::poll_ready(&self.incoming, context, Direction::is_readable))?;
+        Poll::Ready(self.try_read(into.initialize_unfilled()).map(|count| into.advance(count)))
     }
 }
 
@@ -205,16 +166,8 @@ impl AsyncWrite for Pipe {
         context: &mut Context<'_>,
         from: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match self.try_write_vectored(from) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                match Self::poll_ready(&self.outgoing, context, Direction::is_writable) {
-                    Poll::Ready(_) => context.waker().wake_by_ref(),
-                    Poll::Pending => {}
-                }
-                Poll::Pending
-            }
-            result => Poll::Ready(result),
-        }
+        ready!(Self::poll_ready(&self.outgoing, context, Direction::is_writable))?;
+        Poll::Ready(self.try_write_vectored(from))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {

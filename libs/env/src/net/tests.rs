@@ -1,7 +1,7 @@
 use super::*;
-use crate::testing::TempDir;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
+use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// A connected pair of each kind.
@@ -21,14 +21,12 @@ async fn pairs(temp: &TempDir) -> Vec<(Stream, Stream)> {
 
 #[tokio::test]
 async fn every_kind_of_stream_carries_bytes_in_order_with_back_pressure() {
-    let temp = TempDir::new("net");
+    let temp = TempDir::with_prefix("net").expect("a directory");
     for (one, other) in pairs(&temp).await {
         let sent: Vec<u8> = (0..20_000_000u32).map(|i| (i % 251) as u8).collect();
-        let (head, tail) = sent.split_at(12_345);
         let mut received = vec![0; sent.len()];
         let write = async {
-            let mut pieces = [IoSlice::new(&[]), IoSlice::new(head), IoSlice::new(&[]), IoSlice::new(tail)];
-            one.write_all_vectored(&mut pieces).await.expect("written");
+            one.write_all(&sent).await.expect("written");
             one.finish_writing();
         };
         let read = async {
@@ -45,20 +43,19 @@ async fn every_kind_of_stream_carries_bytes_in_order_with_back_pressure() {
 }
 
 #[tokio::test]
-async fn try_calls_say_would_block_and_readiness_follows() {
-    let temp = TempDir::new("net");
+async fn an_empty_or_full_stream_waits_and_readiness_follows() {
+    let temp = TempDir::with_prefix("net").expect("a directory");
     for (one, other) in pairs(&temp).await {
-        let error = one.try_read(&mut [0; 1]).expect_err("nothing there");
+        let error = each!(&one, inner => inner.try_read(&mut [0; 1])).expect_err("nothing there");
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
         let mut written = 0;
         loop {
-            match other.try_write(&[7; 4096]) {
+            match each!(&other, inner => inner.try_write(&[7; 4096])) {
                 Ok(count) => written += count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => panic!("{error}"),
             }
         }
-        one.readable().await.expect("filled");
         let mut left = written;
         let mut piece = vec![0; 1 << 16];
         while left > 0 {
@@ -71,7 +68,7 @@ async fn try_calls_say_would_block_and_readiness_follows() {
 
 #[tokio::test]
 async fn a_cut_ends_the_read_that_waits_on_it_and_the_peer_notices() {
-    let temp = TempDir::new("net");
+    let temp = TempDir::with_prefix("net").expect("a directory");
     for (one, other) in pairs(&temp).await {
         let one = Arc::new(one);
         let waiting = tokio::spawn({
@@ -88,7 +85,7 @@ async fn a_cut_ends_the_read_that_waits_on_it_and_the_peer_notices() {
 
 #[tokio::test]
 async fn streams_work_as_async_read_and_write() {
-    let temp = TempDir::new("net");
+    let temp = TempDir::with_prefix("net").expect("a directory");
     for (mut one, mut other) in pairs(&temp).await {
         assert!(!one.peer().is_empty());
         let bytes = vec![3; 100_000];
@@ -109,7 +106,7 @@ async fn streams_work_as_async_read_and_write() {
 
 #[tokio::test]
 async fn a_unix_socket_has_its_mode_and_goes_with_its_listener() {
-    let temp = TempDir::new("net");
+    let temp = TempDir::with_prefix("net").expect("a directory");
     let path = temp.path().join("socket");
     let gid = std::os::unix::fs::MetadataExt::gid(&std::fs::metadata(temp.path()).expect("exists"));
     let options = UnixOptions { mode: 0o660, group: Some(gid.to_string()) };
@@ -127,7 +124,7 @@ async fn a_unix_socket_has_its_mode_and_goes_with_its_listener() {
 
 #[tokio::test]
 async fn a_stale_socket_is_replaced_and_another_file_is_not() {
-    let temp = TempDir::new("net");
+    let temp = TempDir::with_prefix("net").expect("a directory");
     let path = temp.path().join("socket");
     // A listener whose process died: the file stays, nobody listens.
     drop(std::os::unix::net::UnixListener::bind(&path).expect("bound"));
@@ -167,7 +164,7 @@ async fn queued_bytes_arrive_after_a_close_unless_they_are_discarded() {
         let sender = Stream::connect_tcp(listener.tcp_address().expect("TCP")).await.expect("connected");
         let receiver = listener.accept().await.expect("accepted");
         sender.writable().await.expect("writable");
-        let queued: usize = std::iter::from_fn(|| sender.try_write(&[7; 8192]).ok()).sum();
+        let queued: usize = std::iter::from_fn(|| each!(&sender, inner => inner.try_write(&[7; 8192])).ok()).sum();
         if discards {
             sender.discard_on_close();
         }

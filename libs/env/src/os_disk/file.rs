@@ -4,7 +4,7 @@
 use super::witness::Witness;
 use super::write_cache::WriteCache;
 use crate::disk::Geometry;
-use crate::error::{EnvError, file_error};
+use crate::error::{disk_error, file_error, poisoned};
 use crate::exit_monitor::as_disk_thread;
 use crate::runtime::Env;
 use rustix::fs::{AtFlags, FsWord, StatxFlags};
@@ -49,11 +49,11 @@ impl DiskOptions {
 pub(crate) struct DiskFile {
     file: File,
     path: PathBuf,
-    geometry: Geometry,
-    physical_sector: u32,
-    attachment: u64,
+    pub(super) geometry: Geometry,
+    pub(super) physical_sector: u32,
+    pub(super) attachment: u64,
     poisoned: AtomicBool,
-    numa_node: Option<usize>,
+    pub(super) numa_node: Option<usize>,
     /// It is on FUSE, where `io_uring_enter` itself may wait for the file system, and with it a whole worker.
     pub(super) blocks_rings: bool,
     /// `None` for a file: a flush also commits the metadata of its file system.
@@ -81,22 +81,6 @@ impl DiskFile {
         self.file.as_raw_fd()
     }
 
-    pub(crate) fn geometry(&self) -> Geometry {
-        self.geometry
-    }
-
-    pub(crate) fn physical_sector(&self) -> u32 {
-        self.physical_sector
-    }
-
-    pub(crate) fn attachment(&self) -> u64 {
-        self.attachment
-    }
-
-    pub(crate) fn numa_node(&self) -> Option<usize> {
-        self.numa_node
-    }
-
     /// udev examines a block device when a writer closes it. The daemon's unit forbids the other way, a write to sysfs.
     pub(crate) fn announce_change(&self) {
         if self.file.metadata().is_ok_and(|found| found.file_type().is_block_device())
@@ -114,10 +98,7 @@ impl DiskFile {
     }
 
     pub(crate) fn check_poison(&self) -> io::Result<()> {
-        if self.poisoned.load(Ordering::Acquire) {
-            return Err(EnvError::Poisoned { what: self.path.display().to_string() }.into_io());
-        }
-        Ok(())
+        if self.poisoned.load(Ordering::Acquire) { Err(poisoned(self.path.display())) } else { Ok(()) }
     }
 
     pub(crate) fn error(&self, operation: &'static str, offset: u64, bytes: u64, source: io::Error) -> io::Error {
@@ -125,7 +106,7 @@ impl DiskFile {
         let has_vanished = source.raw_os_error() == Some(libc::ENOSPC)
             && device_geometry(&self.file).is_ok_and(|now| now.bytes <= offset);
         let source = if has_vanished { io::Error::from_raw_os_error(libc::ENODEV) } else { source };
-        EnvError::Disk { operation, disk: self.path.display().to_string(), offset, bytes, source }.into_io()
+        disk_error(operation, self.path.display(), offset, bytes, source)
     }
 }
 
@@ -200,14 +181,18 @@ fn open_direct(path: &Path, create: bool, is_device: bool) -> io::Result<(File, 
             tracing::warn!(disk = %path.display(), "this file system does not support direct I/O; using the page cache");
             Ok((file, false))
         }
-        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Err(EnvError::InUse(path.to_owned()).into_io()),
+        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Err(in_use(path)),
         Err(source) => Err(file_error("open", path, source)),
     }
 }
 
+fn in_use(path: &Path) -> io::Error {
+    io::Error::new(io::ErrorKind::ResourceBusy, format!("{} is in use by another process", path.display()))
+}
+
 fn lock(file: &File, path: &Path) -> io::Result<()> {
     file.try_lock().map_err(|error| match error {
-        TryLockError::WouldBlock => EnvError::InUse(path.to_owned()).into_io(),
+        TryLockError::WouldBlock => in_use(path),
         TryLockError::Error(source) => file_error("lock", path, source),
     })
 }

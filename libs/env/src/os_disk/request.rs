@@ -9,15 +9,15 @@ use super::DiskFile;
 #[cfg(any(test, feature = "faults"))]
 use super::witness::Call;
 use crate::buf::{Buf, BufMut};
+use crate::disk::IoFuture;
 use futures::task::AtomicWaker;
 use std::cell::UnsafeCell;
-use std::future::Future;
+use std::future::poll_fn;
 use std::io;
 use std::os::fd::RawFd;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::task::Poll;
 
 /// Most pieces the kernel takes in one vectored call.
 const IOVECS_MAX: usize = 1024;
@@ -155,7 +155,7 @@ impl Request {
             if inner.progress >= self.bytes {
                 return Next::Over;
             }
-            if bytes > 0 && inner.progress.is_multiple_of(u64::from(self.file.geometry().sector)) {
+            if bytes > 0 && inner.progress.is_multiple_of(u64::from(self.file.geometry.sector)) {
                 return Next::Again;
             }
             // Nothing moved, or a part of a sector did: the disk is shorter than it was when opened.
@@ -233,12 +233,34 @@ impl Request {
         }
     }
 
-    fn poll_done(&self, context: &Context<'_>) -> bool {
-        if self.done.load(Ordering::Acquire) {
-            return true;
-        }
-        self.waker.register(context.waker());
-        self.done.load(Ordering::Acquire)
+    /// The future of a read.
+    pub(super) fn filled(self: Arc<Self>) -> IoFuture<BufMut> {
+        self.future(|body| match body {
+            Body::Read(into) => into,
+            _ => panic!("a read is polled after its end"),
+        })
+    }
+
+    /// The future of any other request.
+    pub(super) fn done(self: Arc<Self>) -> IoFuture<()> {
+        self.future(drop)
+    }
+
+    /// Must be called only once.
+    fn future<T>(self: Arc<Self>, output: impl Fn(Body) -> T + Send + 'static) -> IoFuture<T> {
+        Box::pin(poll_fn(move |context| {
+            if !self.done.load(Ordering::Acquire) {
+                self.waker.register(context.waker());
+                if !self.done.load(Ordering::Acquire) {
+                    return Poll::Pending;
+                }
+            }
+            // SAFETY: `done` was seen, so the engine is through, and this is the only future of the request.
+            let inner = unsafe { &mut *self.inner.get() };
+            // The buffers leave the request now, not when the future is dropped.
+            let body = std::mem::replace(&mut inner.body, Body::Taken);
+            Poll::Ready(std::mem::replace(&mut inner.result, Ok(())).map(|()| output(body)))
+        }))
     }
 }
 
@@ -303,40 +325,4 @@ unsafe fn call(descriptor: RawFd, step: &Step) -> i32 {
         return i32::try_from(result).expect("at most 2 GiB in one call");
     }
     -io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
-}
-
-/// Completes with the filled buffer.
-pub(crate) struct ReadFuture(pub(crate) Arc<Request>);
-
-impl Future for ReadFuture {
-    type Output = io::Result<BufMut>;
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if !self.0.poll_done(context) {
-            return Poll::Pending;
-        }
-        // SAFETY: `done` was seen, so the engine is through, and this is the only future of the request.
-        let inner = unsafe { &mut *self.0.inner.get() };
-        let result = std::mem::replace(&mut inner.result, Ok(()));
-        match std::mem::replace(&mut inner.body, Body::Taken) {
-            Body::Read(into) => Poll::Ready(result.map(|()| into)),
-            _ => panic!("a read is polled after its end"),
-        }
-    }
-}
-
-/// Completes when the request is over.
-pub(crate) struct DoneFuture(pub(crate) Arc<Request>);
-
-impl Future for DoneFuture {
-    type Output = io::Result<()>;
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if !self.0.poll_done(context) {
-            return Poll::Pending;
-        }
-        // SAFETY: as in `ReadFuture`.
-        let inner = unsafe { &mut *self.0.inner.get() };
-        // The buffers go back to their pool now, not when the future is dropped.
-        inner.body = Body::Taken;
-        Poll::Ready(std::mem::replace(&mut inner.result, Ok(())))
-    }
 }

@@ -4,9 +4,9 @@ use super::*;
 use crate::error::errno;
 use crate::memory::{MemoryDisk, mix};
 use crate::os::OsRuntime;
-use crate::testing::TempDir;
 use futures::future::join_all;
 use std::path::{Path, PathBuf};
+use tempfile::TempDir;
 
 const BYTES: u64 = 64 << 20;
 
@@ -34,7 +34,7 @@ async fn subjects() -> Vec<Subject> {
     for backend in [Backend::Uring, Backend::Threads] {
         for (parent, pool) in parents().into_iter().zip([pool.clone(), BufPool::new(0, 0)]) {
             let driver = IoDriver::start(&env, &pool, backend).expect("the machine has it");
-            let temp = TempDir::within(&parent, "disk");
+            let temp = TempDir::new_in(&parent).expect("a directory");
             let options = DiskOptions::create(temp.path().join("disk"), BYTES);
             let disk = driver.open_disk(options).await.expect("made");
             let name = format!("{} in {}", driver.backend(), parent.display());
@@ -196,7 +196,7 @@ async fn a_disk_keeps_its_bytes_and_belongs_to_one_handle_at_a_time() {
     let env = OsRuntime::current();
     let pool = BufPool::new(16 << 20, 1 << 20);
     for parent in parents() {
-        let temp = TempDir::within(&parent, "disk");
+        let temp = TempDir::new_in(&parent).expect("a directory");
         let path = temp.path().join("disk");
         // Written by one backend, read by the other.
         for (round, backend) in [Backend::Uring, Backend::Threads, Backend::Uring].into_iter().enumerate() {
@@ -231,7 +231,7 @@ async fn hundreds_of_disks_share_a_ring_and_can_be_opened_again() {
     let env = OsRuntime::current();
     let pool = BufPool::new(16 << 20, 1 << 20);
     let driver = IoDriver::start(&env, &pool, Backend::Uring).expect("the machine has it");
-    let temp = TempDir::new("disk");
+    let temp = TempDir::with_prefix("disk").expect("a directory");
     for _ in 0..2 {
         let mut disks = Vec::new();
         for i in 0..300 {
@@ -249,7 +249,7 @@ async fn hundreds_of_disks_share_a_ring_and_can_be_opened_again() {
 
 #[test]
 fn a_runtime_that_ends_with_requests_in_flight_takes_nothing_with_it() {
-    let temp = TempDir::new("disk");
+    let temp = TempDir::with_prefix("disk").expect("a directory");
     let pool = BufPool::new(16 << 20, 1 << 20);
     for backend in [Backend::Uring, Backend::Threads] {
         let runtime = crate::os::build_runtime(2).expect("threads");
@@ -269,7 +269,7 @@ fn a_runtime_that_ends_with_requests_in_flight_takes_nothing_with_it() {
 }
 
 async fn some_file() -> (TempDir, Arc<DiskFile>, BufPool) {
-    let temp = TempDir::new("disk");
+    let temp = TempDir::with_prefix("disk").expect("a directory");
     let options = DiskOptions::create(temp.path().join("disk"), BYTES);
     let file = DiskFile::open(&OsRuntime::current(), options).await.expect("made");
     (temp, Arc::new(file), BufPool::new(0, 1 << 20))
@@ -287,7 +287,8 @@ async fn a_file_that_could_block_a_ring_gets_its_own_threads() {
 #[tokio::test]
 async fn a_failed_flush_poisons_the_disk_for_writes_and_flushes_only() {
     let (_temp, file, pool) = some_file().await;
-    let IoDriver { env, engines } = IoDriver::start(&OsRuntime::current(), &pool, Backend::Threads).expect("threads");
+    let env = OsRuntime::current();
+    let IoDriver { engines } = IoDriver::start(&env, &pool, Backend::Threads).expect("threads");
     let disk = OsDisk { env, file: Arc::clone(&file), assigned: engines.for_disk(&file).expect("an engine"), engines };
     let (failing, concurrent) = (Request::new(&file, 0, 0, Body::Flush), Request::new(&file, 0, 0, Body::Flush));
     // SAFETY: no engine has these requests.
@@ -297,10 +298,10 @@ async fn a_failed_flush_poisons_the_disk_for_writes_and_flushes_only() {
         assert!(concurrent.advance(0) == Next::Over);
         concurrent.finish();
     }
-    let error = DoneFuture(failing).await.expect_err("the kernel said so");
+    let error = failing.done().await.expect_err("the kernel said so");
     assert_eq!(errno(&error), Some(libc::EIO));
     assert!(error.to_string().contains("flush") && error.to_string().contains("disk"), "{error}");
-    assert!(DoneFuture(concurrent).await.is_err(), "it may have lost what the other one lost");
+    assert!(concurrent.done().await.is_err(), "it may have lost what the other one lost");
     assert!(disk.flush().await.is_err());
     assert!(disk.write(0, pattern(&pool, 1, 4096)).await.is_err());
     assert!(disk.read(0, pool.get(4096)).await.is_ok());
@@ -332,7 +333,7 @@ async fn short_and_interrupted_transfers_go_on_where_they_stopped() {
         assert!(request.advance(8192 - 512) == Next::Over);
         request.finish();
     }
-    DoneFuture(request).await.expect("complete");
+    request.done().await.expect("complete");
 
     for (answer, kind) in [(0, io::ErrorKind::UnexpectedEof), (100, io::ErrorKind::UnexpectedEof)] {
         let request = Request::new(&file, 0, 4096, Body::Read(pool.get(4096)));
@@ -341,7 +342,7 @@ async fn short_and_interrupted_transfers_go_on_where_they_stopped() {
             assert!(request.advance(answer) == Next::Over);
             request.finish();
         }
-        assert_eq!(ReadFuture(request).await.expect_err("short").kind(), kind);
+        assert_eq!(request.filled().await.expect_err("short").kind(), kind);
     }
     let request = Request::new(&file, 8192, 4096, Body::Write(pattern(&pool, 1, 4096)));
     // SAFETY: as above.
@@ -349,7 +350,7 @@ async fn short_and_interrupted_transfers_go_on_where_they_stopped() {
         assert!(request.advance(-libc::ENOSPC) == Next::Over);
         request.finish();
     }
-    let error = DoneFuture(request).await.expect_err("full");
+    let error = request.done().await.expect_err("full");
     assert_eq!((error.kind(), errno(&error)), (io::ErrorKind::StorageFull, Some(libc::ENOSPC)));
     assert!(error.to_string().contains("8192"), "{error}");
 }
@@ -390,7 +391,7 @@ impl Witness for Notes {
 async fn a_witness_is_told_of_every_call_that_changes_a_disk_before_its_caller_is() {
     let (env, pool) = (OsRuntime::current(), BufPool::new(16 << 20, 1 << 20));
     for backend in [Backend::Uring, Backend::Threads] {
-        let (temp, notes) = (TempDir::new("disk"), Arc::new(Notes::default()));
+        let (temp, notes) = (TempDir::with_prefix("disk").expect("a directory"), Arc::new(Notes::default()));
         let driver = IoDriver::start(&env, &pool, backend).expect("the machine has it");
         let options = DiskOptions::create(temp.path().join("disk"), BYTES);
         let disk = driver.open_witnessed(options, Arc::clone(&notes) as Arc<dyn Witness>).await.expect("made");

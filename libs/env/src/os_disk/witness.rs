@@ -2,7 +2,7 @@
 //! builds with the feature `faults`.
 
 use super::request::Body;
-use crate::buf::{Buf, BufMut};
+use crate::buf::Buf;
 
 /// A system call that changes a disk.
 #[derive(Clone, Debug)]
@@ -39,15 +39,7 @@ impl Call {
         let write = |data| Some(Self::Write { offset: offset + done as u64, data });
         match body {
             Body::Write(data) => write(Buf::copied(&data[done..])),
-            Body::Gather(pieces) => {
-                let mut data = BufMut::heap(pieces.iter().map(|piece| piece.len()).sum());
-                let mut at = 0;
-                for piece in pieces {
-                    data[at..at + piece.len()].copy_from_slice(piece);
-                    at += piece.len();
-                }
-                write(data.freeze().slice(done..))
-            }
+            Body::Gather(pieces) => write(Buf::joined(pieces).slice(done..)),
             Body::Flush => Some(Self::Flush),
             Body::Discard => Some(Self::Discard { offset, bytes }),
             Body::Read(_) | Body::Taken => None,

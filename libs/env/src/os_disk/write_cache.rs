@@ -51,7 +51,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_partition_follows_the_cache_mode_of_its_disk() {
-        let (env, disk) = (crate::OsRuntime::current(), crate::testing::TempDir::new("sysfs"));
+        let (env, disk) = (crate::OsRuntime::current(), tempfile::TempDir::with_prefix("sysfs").expect("a directory"));
         let (partition, queue) = (disk.path().join("sda1"), disk.path().join("queue"));
         [&partition, &queue].into_iter().try_for_each(std::fs::create_dir).expect("created");
         assert!(WriteCache::of(&partition).is_none());

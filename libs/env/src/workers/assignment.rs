@@ -7,10 +7,11 @@ use super::{Group, Work, Worker};
 use crate::os;
 use crate::runtime::{BoxFuture, TaskHandle};
 use futures::future::{AbortHandle, Abortable};
+use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -108,12 +109,12 @@ impl Assignment {
         let (balancer, now) = (&self.group.balancer, Instant::now());
         self.polls.fetch_add(1, Relaxed);
         if self.nanos.fetch_add(nanos(now - began).max(1), Relaxed) == 0 {
-            balancer.active.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(self));
+            balancer.active.lock().push(Arc::downgrade(self));
         }
         balancer.compare(&self.group.workers, now);
         let (worker, target) = (self.worker(), self.target.load(Acquire));
         if target != worker && !self.is_pinned.load(Relaxed) {
-            let mut assigned = self.group.assigned();
+            let mut assigned = self.group.assigned.lock();
             assigned[worker][self.work as usize] -= 1;
             assigned[target][self.work as usize] += 1;
             self.polls.store(0, Relaxed);
@@ -125,7 +126,7 @@ impl Assignment {
 
 impl Drop for Assignment {
     fn drop(&mut self) {
-        self.group.assigned()[self.worker()][self.work as usize] -= 1;
+        self.group.assigned.lock()[self.worker()][self.work as usize] -= 1;
     }
 }
 
@@ -187,10 +188,10 @@ impl Balancer {
         if clock < due || self.due.compare_exchange(due, clock + nanos(INTERVAL), Relaxed, Relaxed).is_err() {
             return;
         }
-        let Ok(mut last) = self.last.try_lock() else { return };
+        let Some(mut last) = self.last.try_lock() else { return };
         let (then, before) = std::mem::replace(&mut *last, (now, workers.iter().map(Reading::of).collect()));
         let interval = now - then;
-        let active = std::mem::take(&mut *self.active.lock().unwrap_or_else(PoisonError::into_inner));
+        let active = std::mem::take(&mut *self.active.lock());
         let active: Vec<Arc<Assignment>> = active.iter().filter_map(Weak::upgrade).collect();
         let item = |it: &Arc<Assignment>| Item {
             worker: it.worker(),

@@ -1,7 +1,8 @@
 use super::*;
 use crate::os_disk::{Backend, DiskOptions, IoDriver};
-use crate::testing::TempDir;
+use crate::runtime::AbortOnDrop;
 use crate::{BufPool, Stream};
+use tempfile::TempDir;
 
 /// The worker on which `env` starts a task.
 async fn worker_of(env: &Env) -> Option<usize> {
@@ -64,7 +65,7 @@ async fn dropping_the_result_of_run_cancels_the_work() {
 
 #[tokio::test]
 async fn a_blocked_worker_delays_no_timer_socket_or_disk_request_of_other_threads() {
-    let (env, dir) = (start(2).expect("workers"), TempDir::new("workers"));
+    let (env, dir) = (start(2).expect("workers"), TempDir::new().expect("a directory"));
     let pool = BufPool::for_workers(&env, 16 << 20, 1 << 20);
     let driver = IoDriver::start(&env, &pool, Backend::Auto).expect("a driver");
     let disk = driver.open_disk(DiskOptions::create(dir.path().join("disk"), 1 << 20)).await.expect("a disk");

@@ -1,11 +1,7 @@
 //! Runtimes for work that computes over whole objects, and must not delay the worker that serves guests.
 
-use futures::FutureExt;
-use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::OnceLock;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::oneshot;
-use xsan_env::runtime::AbortOnDrop;
 use xsan_env::{Env, OsRuntime};
 
 /// With two, a small request need not wait for the checksum of a large one.
@@ -36,20 +32,14 @@ impl Background {
 
     /// Runs `work` as a task of `env`. Dropping the future cancels the task, and a panic is passed on to the caller.
     pub async fn run<T: Send + 'static>(env: &Env, work: impl Future<Output = T> + Send + 'static) -> T {
-        let (sender, receiver) = oneshot::channel();
-        let task = async move { drop(sender.send(AssertUnwindSafe(work).catch_unwind().await)) };
-        let _task = AbortOnDrop(env.spawn("background", task));
-        match receiver.await {
-            Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
-            // The runtime is shutting down, and drops the caller too.
-            Err(_) => std::future::pending().await,
-        }
+        env.run_as_task("background", Box::pin(work)).await
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::sync::oneshot;
 
     #[tokio::test]
     async fn work_runs_on_another_thread_until_its_future_is_dropped() {

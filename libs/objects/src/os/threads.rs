@@ -4,10 +4,10 @@ use crate::progress::Progress;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 
 /// Further calls wait in their own tasks, and use no thread.
 const THREADS_MAX: usize = 8;
@@ -26,7 +26,7 @@ pub(crate) struct Threads {
 
 impl Threads {
     pub fn of(path: &Path) -> Arc<Self> {
-        let mut all = BY_PATH.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = BY_PATH.lock();
         all.retain(|_, threads| threads.strong_count() > 0);
         all.get(path).and_then(Weak::upgrade).unwrap_or_else(|| {
             let permits = Arc::new(Semaphore::new(THREADS_MAX));

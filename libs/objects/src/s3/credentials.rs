@@ -8,11 +8,11 @@ use jiff::Timestamp;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use serde_json::Value;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, Moment, quote};
+use xsan_env::{Env, Moment, Mutex, quote};
 
 /// Keys from a file are read again after this time, so that they can be rotated without a restart.
 const REREAD_AFTER: Duration = Duration::from_secs(60);
@@ -155,19 +155,15 @@ impl Provider {
 }
 
 impl Inner {
-    fn cached(&self) -> std::sync::MutexGuard<'_, Option<Cached>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn cached_before(&self, limit: fn(&Cached) -> Moment) -> Option<Arc<AwsCredential>> {
         let now = self.env.now();
-        self.cached().as_ref().filter(|cached| now < limit(cached)).map(|cached| Arc::clone(&cached.credential))
+        self.cached.lock().as_ref().filter(|cached| now < limit(cached)).map(|cached| Arc::clone(&cached.credential))
     }
 
     /// Blocks. After a failure, the previous credentials are used until they expire.
     fn renew(&self, location: &Location) -> Result<Arc<AwsCredential>, String> {
         let (loaded, now) = (self.load(location), self.env.now());
-        let mut cached = self.cached();
+        let mut cached = self.cached.lock();
         let renewed = match (loaded, cached.take()) {
             (Ok(loaded), _) => loaded,
             (Err(error), Some(old)) if now < old.expires_at => {
@@ -236,7 +232,7 @@ mod tests {
         let location = Location { name: "p".into(), credentials: Some(path.clone()), ..Location::default() };
         let provider = Provider::new(&xsan_env::OsRuntime::current(), Source::Profile(location));
         let get = async || provider.get().await.map_or_else(|error| error.to_string(), |keys| keys.key_id.clone());
-        let age = |change: fn(&mut Cached)| change(provider.0.cached().as_mut().unwrap());
+        let age = |change: fn(&mut Cached)| change(provider.0.cached.lock().as_mut().unwrap());
 
         echo("first", 2200);
         assert_eq!(get().await, "first");
