@@ -3,13 +3,10 @@
 
 use std::sync::Arc;
 use xsan_env::Buf;
-use xsan_types::{
-    ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment, SegmentName,
-    SetId, ShardId, VolumeId,
-};
-use xsan_wire::node::{
-    CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, PutShard, Room, ShardInfo,
-};
+use xsan_types::{DeviceId, FlushRequest, MemberRef, SegmentName};
+use xsan_wire::Class;
+use xsan_wire::message::{Answer, NodeProxy, NodeRequest, PendingAnswer};
+use xsan_wire::node::{NodeApi, NodeError, NodeResult, Room, unflushed};
 
 /// Which rule is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,12 +50,6 @@ struct Broken {
     rule: Rule,
 }
 
-impl Broken {
-    fn forward<T>(&self, call: impl FnOnce(&dyn NodeApi) -> NodeResult<T>) -> NodeResult<T> {
-        call(&*self.node)
-    }
-}
-
 /// Breaks the rule that the environment names.
 ///
 /// # Panics
@@ -87,8 +78,15 @@ fn unless_restarted(answer: NodeResult<()>) -> NodeResult<()> {
     })
 }
 
-impl NodeApi for Broken {
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64> {
+impl Broken {
+    fn broken_append(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        room: Room,
+    ) -> NodeResult<u64> {
         let (rule, end) = (self.rule, offset + data.len() as u64);
         if rule == Rule::Append && offset > 0 && is_dropped(member.device, segment, offset) {
             return Box::pin(async move { Ok(end) });
@@ -105,7 +103,7 @@ impl NodeApi for Broken {
         })
     }
 
-    fn confirm(&self, member: MemberRef) -> NodeResult<()> {
+    fn broken_confirm(&self, member: MemberRef) -> NodeResult<()> {
         match self.rule {
             Rule::Confirm => Box::pin(async { Ok(()) }),
             Rule::Incarnation => unless_restarted(self.node.confirm(member)),
@@ -113,7 +111,7 @@ impl NodeApi for Broken {
         }
     }
 
-    fn flush(&self, request: FlushRequest) -> NodeResult<()> {
+    fn broken_flush(&self, request: FlushRequest) -> NodeResult<()> {
         match self.rule {
             // What was dropped cannot be flushed, and must not be missed.
             Rule::Append | Rule::Flush => Box::pin(async { Ok(()) }),
@@ -121,24 +119,24 @@ impl NodeApi for Broken {
             Rule::Closed | Rule::Confirm => self.node.flush(request),
         }
     }
+}
 
-    xsan_wire::forward_node_calls! {
-        forward: devices() -> Vec<DeviceStatus>;
-        forward: create_member(request: CreateMember) -> CreatedMember;
-        forward: close(device: DeviceId, volume: VolumeId, generation: Generation) -> Vec<ClosedMember>;
-        forward: read_replica(device: DeviceId, volume: VolumeId, set: SetId, segment: SegmentName, offset: u64, length: u32) -> Buf;
-        forward: sealed(member: MemberRef, segment: SealedSegment) -> ();
-        forward: trim_manifest(member: MemberRef, border: u64, undecided: Vec<u64>) -> ();
-        forward: registered(view: RegisterView) -> ();
-        forward: put_shard(request: PutShard) -> ();
-        forward: hold_shard(request: HoldShard) -> ();
-        forward: read_shard(device: DeviceId, shard: ShardId, offset: u64, length: u32) -> Buf;
-        forward: repair_shard(device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> ();
-        forward: shard_info(device: DeviceId, shard: ShardId) -> ShardInfo;
-        forward: verify_shard(device: DeviceId, shard: ShardId) -> ();
-        forward: delete_segments(segments: Vec<SegmentName>) -> ();
-        forward: list_shards(device: DeviceId, volume: VolumeId, after: Option<ShardId>, limit: u32) -> Vec<ShardInfo>;
-        forward: append_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, room: Room) -> u64;
-        forward: finish_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, bytes: u64, hash: [u8; 32]) -> ();
+impl NodeProxy for Broken {
+    fn send<T: Answer>(&self, class: Class, _: Option<DeviceId>, request: NodeRequest) -> NodeResult<T> {
+        // No append includes a flush, so that the rule applies to all flushes.
+        T::pick_pending(match request {
+            NodeRequest::Append { member, segment, offset, data, room } => {
+                PendingAnswer::Length(self.broken_append(member, segment, offset, data, room))
+            }
+            NodeRequest::AppendWith { member, segment, offset, data, mode } => {
+                PendingAnswer::Appended(unflushed(self.broken_append(member, segment, offset, data, mode.room)))
+            }
+            NodeRequest::AppendShardWith { device, incarnation, shard, offset, data, mode } => PendingAnswer::Appended(
+                unflushed(self.node.append_shard(device, incarnation, shard, offset, data, mode.room)),
+            ),
+            NodeRequest::Confirm { member } => PendingAnswer::Done(self.broken_confirm(member)),
+            NodeRequest::Flush { request } => PendingAnswer::Done(self.broken_flush(request)),
+            request => request.start(&*self.node, class),
+        })
     }
 }

@@ -1,18 +1,12 @@
 //! Calls a storage node in this process. Like a remote node, it can stop or time out.
 
 use std::sync::{Arc, RwLock};
-use std::time::Duration;
 use tokio::sync::watch;
-use xsan_env::{Buf, Env};
-use xsan_types::{
-    Appended, ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment,
-    SegmentName, SetId, ShardId, VolumeId,
-};
-use xsan_wire::config::Limits;
-use xsan_wire::node::{
-    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
-    PutShard, Room, ShardInfo,
-};
+use xsan_env::Env;
+use xsan_types::DeviceId;
+use xsan_wire::message::{Answer, NodeProxy, NodeRequest};
+use xsan_wire::node::{NodeApi, NodeError, NodeResult};
+use xsan_wire::{Class, Limits};
 
 /// The calls of a node while it runs, `Unavailable` while it does not. A call that is under way when the node stops ends with
 /// `Unavailable` at once: nothing is known of its outcome, as with a host that loses power.
@@ -47,22 +41,12 @@ impl NodeHandle {
     pub fn is_up(&self) -> bool {
         self.node.read().expect("node lock").is_some()
     }
+}
 
-    fn call<T: Send + 'static>(&self, call: impl FnOnce(&dyn NodeApi) -> NodeResult<T>) -> NodeResult<T> {
-        self.call_within(Limits::default().guest_for, call)
-    }
-
-    fn call_in_bulk<T: Send + 'static>(&self, call: impl FnOnce(&dyn NodeApi) -> NodeResult<T>) -> NodeResult<T> {
-        self.call_within(Limits::default().bulk_for, call)
-    }
-
-    fn call_within<T: Send + 'static>(
-        &self,
-        limit: Duration,
-        call: impl FnOnce(&dyn NodeApi) -> NodeResult<T>,
-    ) -> NodeResult<T> {
+impl NodeProxy for NodeHandle {
+    fn send<T: Answer>(&self, class: Class, _: Option<DeviceId>, request: NodeRequest) -> NodeResult<T> {
         let mut answer = match &*self.node.read().expect("node lock") {
-            Some(node) => call(&**node),
+            Some(node) => T::pick_pending(request.start(&**node, class)),
             None => return Box::pin(async { Err(NodeError::Unavailable) }),
         };
         let stops = &self.stops;
@@ -80,42 +64,12 @@ impl NodeHandle {
                 Box::pin(async move {
                     let stopped = async move { drop(stops.wait_for(|&now| now != before).await) };
                     match clock {
-                        Some(clock) => clock.timeout(limit, stopped).await.unwrap_or(()),
+                        Some(clock) => clock.timeout(Limits::default().call_for(class), stopped).await.unwrap_or(()),
                         None => stopped.await,
                     }
                 })
             });
             stopped.as_mut().poll(context).map(|()| Err(NodeError::Unavailable))
         }))
-    }
-}
-
-impl NodeApi for NodeHandle {
-    xsan_wire::forward_node_calls! {
-        call_in_bulk: devices() -> Vec<DeviceStatus>;
-        call: create_member(request: CreateMember) -> CreatedMember;
-        call: append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> u64;
-        call: append_with(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, mode: AppendMode) -> Appended;
-        call: flush(request: FlushRequest) -> ();
-        call: confirm(member: MemberRef) -> ();
-        call: close(device: DeviceId, volume: VolumeId, generation: Generation) -> Vec<ClosedMember>;
-        call: read_replica(device: DeviceId, volume: VolumeId, set: SetId, segment: SegmentName, offset: u64, length: u32) -> Buf;
-        call: sealed(member: MemberRef, segment: SealedSegment) -> ();
-        call: trim_manifest(member: MemberRef, border: u64, undecided: Vec<u64>) -> ();
-        call_in_bulk: registered(view: RegisterView) -> ();
-        call_in_bulk: put_shard(request: PutShard) -> ();
-        call_in_bulk: put_shard_with(request: PutShard, priority: Priority) -> ();
-        call_in_bulk: hold_shard(request: HoldShard) -> ();
-        call: read_shard(device: DeviceId, shard: ShardId, offset: u64, length: u32) -> Buf;
-        call_in_bulk: read_shard_in_bulk(device: DeviceId, shard: ShardId, offset: u64, length: u32) -> Buf;
-        call_in_bulk: read_shard_with(device: DeviceId, shard: ShardId, offset: u64, length: u32, priority: Priority) -> Buf;
-        call_in_bulk: repair_shard(device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> ();
-        call: shard_info(device: DeviceId, shard: ShardId) -> ShardInfo;
-        call_in_bulk: verify_shard(device: DeviceId, shard: ShardId) -> ();
-        call_in_bulk: delete_segments(segments: Vec<SegmentName>) -> ();
-        call_in_bulk: list_shards(device: DeviceId, volume: VolumeId, after: Option<ShardId>, limit: u32) -> Vec<ShardInfo>;
-        call: append_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, room: Room) -> u64;
-        call: append_shard_with(device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, mode: AppendMode) -> Appended;
-        call: finish_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, bytes: u64, hash: [u8; 32]) -> ();
     }
 }

@@ -9,29 +9,8 @@ use xsan_types::{
     NodeId, OpenReplica, PgId, PoolId, RegisterView, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 
-/// Versions of what the messages say; each variant's text says what changed. Chosen once per connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum WireVersion {
-    /// That of release 0.3.0.
-    V3 = 3,
-}
-
-impl WireVersion {
-    /// The oldest version this build speaks.
-    pub const OLDEST: Self = Self::V3;
-    /// The newest.
-    pub const NEWEST: Self = Self::V3;
-
-    /// The version of that number, if this build speaks it.
-    pub fn from_number(number: u16) -> Option<Self> {
-        [Self::V3].into_iter().find(|version| version.number() == number)
-    }
-
-    /// Its number.
-    pub fn number(self) -> u16 {
-        self as u16
-    }
-}
+/// The wire version: that of release 0.3.0. The handshake refuses a peer that does not speak it.
+pub const VERSION: u16 = 3;
 
 /// A message is not what its kind says. The bytes passed their checksum, so the sender made them so.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,23 +27,16 @@ pub struct Malformed {
 pub struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
-    version: WireVersion,
 }
 
 impl<'a> Reader<'a> {
-    /// Reads `bytes` as written by a peer that speaks `version`.
-    pub fn new(bytes: &'a [u8], version: WireVersion) -> Self {
-        Self { bytes, at: 0, version }
+    /// Begins at the first byte.
+    pub fn new(bytes: &'a [u8]) -> Self {
+        Self { bytes, at: 0 }
     }
 
-    /// The version of the connection: a field that came later is read only from this version on.
-    pub fn version(&self) -> WireVersion {
-        self.version
-    }
-
-    /// Bytes not yet taken.
-    pub fn left(&self) -> usize {
-        self.bytes.len() - self.at
+    fn rest(&self) -> &[u8] {
+        &self.bytes[self.at..]
     }
 
     /// An error at the present place.
@@ -72,24 +44,10 @@ impl<'a> Reader<'a> {
         Malformed { what, at: self.at }
     }
 
-    /// The next `count` bytes.
-    ///
-    /// # Errors
-    /// [`Malformed`]: the message ends before.
-    pub fn take(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
-        let taken = self.at.checked_add(count).and_then(|end| self.bytes.get(self.at..end));
-        let taken = taken.ok_or_else(|| self.malformed("truncated message"))?;
-        self.at += count;
-        Ok(taken)
-    }
-
-    /// The next `N` bytes.
-    ///
-    /// # Errors
-    /// [`Malformed`]: the message ends before.
-    pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let malformed = self.malformed("truncated message");
-        self.take(N)?.try_into().map_err(|_| malformed)
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
+        let array = *self.rest().first_chunk().ok_or_else(|| self.malformed("truncated message"))?;
+        self.at += N;
+        Ok(array)
     }
 
     /// The next field.
@@ -105,46 +63,18 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// [`Malformed`]: there are bytes that nobody asked for. Within one version no message has any.
     pub fn finish(self) -> Result<(), Malformed> {
-        if self.left() == 0 { Ok(()) } else { Err(self.malformed("trailing bytes")) }
+        if self.rest().is_empty() { Ok(()) } else { Err(self.malformed("trailing bytes")) }
     }
 }
 
-/// Appends fields to a message's bytes.
-#[derive(Debug)]
-pub struct Writer<'a> {
-    out: &'a mut Vec<u8>,
-    version: WireVersion,
-}
-
-impl<'a> Writer<'a> {
-    /// Writes behind what is in `out`, for a peer that speaks `version`.
-    pub fn new(out: &'a mut Vec<u8>, version: WireVersion) -> Self {
-        Self { out, version }
-    }
-
-    /// The version of the connection: a field that came later is written only from this version on.
-    pub fn version(&self) -> WireVersion {
-        self.version
-    }
-
-    /// Appends raw bytes.
-    pub fn bytes(&mut self, bytes: &[u8]) {
-        self.out.extend_from_slice(bytes);
-    }
-
-    /// Appends a field.
-    pub fn put<T: Field>(&mut self, field: &T) {
-        field.put(self);
-    }
-
-    /// Appends a list: a u32 count, then the items.
-    pub fn list<T: Field>(&mut self, items: &[T]) {
-        // A list of 2^32 items does not fit a message; the frame's bound refuses it before it is sent.
-        self.put(&u32::try_from(items.len()).unwrap_or(u32::MAX));
-        for item in items {
-            self.put(item);
-        }
-    }
+/// Decodes a message that consists of one field.
+///
+/// # Errors
+/// [`Malformed`]: the bytes are not exactly such a field.
+pub fn decode<T: Field>(bytes: &[u8]) -> Result<T, Malformed> {
+    let mut input = Reader::new(bytes);
+    let field = input.get()?;
+    input.finish().map(|()| field)
 }
 
 /// Something with a fixed place in a message.
@@ -153,7 +83,7 @@ pub trait Field: Sized {
     const BYTES_MIN: usize;
 
     /// Appends it.
-    fn put(&self, out: &mut Writer<'_>);
+    fn put(&self, out: &mut Vec<u8>);
 
     /// Takes it.
     ///
@@ -166,8 +96,8 @@ macro_rules! integers {
     ($($type:ty),*) => {$(
         impl Field for $type {
             const BYTES_MIN: usize = size_of::<$type>();
-            fn put(&self, out: &mut Writer<'_>) {
-                out.bytes(&self.to_le_bytes());
+            fn put(&self, out: &mut Vec<u8>) {
+                out.extend_from_slice(&self.to_le_bytes());
             }
             fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
                 Ok(Self::from_le_bytes(input.array()?))
@@ -181,8 +111,8 @@ macro_rules! newtypes {
     ($($type:ident($inner:ty)),*) => {$(
         impl Field for $type {
             const BYTES_MIN: usize = <$inner as Field>::BYTES_MIN;
-            fn put(&self, out: &mut Writer<'_>) {
-                out.put(&self.0);
+            fn put(&self, out: &mut Vec<u8>) {
+                self.0.put(out);
             }
             fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
                 Ok(Self(input.get()?))
@@ -208,8 +138,8 @@ macro_rules! structures {
     ($($type:ident { $($field:ident: $kind:ty),* $(,)? })*) => {$(
         impl $crate::codec::Field for $type {
             const BYTES_MIN: usize = 0 $(+ <$kind as $crate::codec::Field>::BYTES_MIN)*;
-            fn put(&self, out: &mut $crate::codec::Writer<'_>) {
-                $(out.put::<$kind>(&self.$field);)*
+            fn put(&self, out: &mut Vec<u8>) {
+                $($crate::codec::Field::put(&self.$field, out);)*
             }
             fn get(
                 input: &mut $crate::codec::Reader<'_>,
@@ -242,10 +172,33 @@ structures! {
     RegisterView { volume: VolumeId, generation: Generation, set: Option<SetId>, deleted: bool }
 }
 
+/// Enumerations that take one byte, and the error for any other value.
+macro_rules! enumerations {
+    ($($type:ident { $($variant:ident = $number:literal),* } else $unknown:literal)*) => {$(
+        impl $crate::codec::Field for $type {
+            const BYTES_MIN: usize = 1;
+            fn put(&self, out: &mut Vec<u8>) {
+                out.push(match self { $(Self::$variant => $number,)* });
+            }
+            fn get(input: &mut $crate::codec::Reader<'_>) -> Result<Self, $crate::codec::Malformed> {
+                match input.get::<u8>()? {
+                    $($number => Ok(Self::$variant),)*
+                    _ => Err(input.malformed($unknown)),
+                }
+            }
+        }
+    )*};
+}
+pub(crate) use enumerations;
+
+enumerations! {
+    MemberState { Flushed = 1, Whole = 2, Live = 3 } else "unknown state of a member"
+}
+
 impl Field for bool {
     const BYTES_MIN: usize = 1;
-    fn put(&self, out: &mut Writer<'_>) {
-        out.put(&u8::from(*self));
+    fn put(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(*self));
     }
     fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
         match input.get::<u8>()? {
@@ -256,30 +209,18 @@ impl Field for bool {
     }
 }
 
-impl Field for MemberState {
-    const BYTES_MIN: usize = 1;
-    fn put(&self, out: &mut Writer<'_>) {
-        let number: u8 = match self {
-            Self::Flushed => 1,
-            Self::Whole => 2,
-            Self::Live => 3,
-        };
-        out.put(&number);
-    }
-    fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
-        match input.get::<u8>()? {
-            1 => Ok(Self::Flushed),
-            2 => Ok(Self::Whole),
-            3 => Ok(Self::Live),
-            _ => Err(input.malformed("unknown state of a member")),
-        }
+impl Field for () {
+    const BYTES_MIN: usize = 0;
+    fn put(&self, _: &mut Vec<u8>) {}
+    fn get(_: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(())
     }
 }
 
 impl<const N: usize> Field for [u8; N] {
     const BYTES_MIN: usize = N;
-    fn put(&self, out: &mut Writer<'_>) {
-        out.bytes(self);
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(self);
     }
     fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
         input.array()
@@ -288,9 +229,9 @@ impl<const N: usize> Field for [u8; N] {
 
 impl<A: Field, B: Field> Field for (A, B) {
     const BYTES_MIN: usize = A::BYTES_MIN + B::BYTES_MIN;
-    fn put(&self, out: &mut Writer<'_>) {
-        out.put(&self.0);
-        out.put(&self.1);
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        self.1.put(out);
     }
     fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
         let first = input.get()?;
@@ -300,10 +241,10 @@ impl<A: Field, B: Field> Field for (A, B) {
 
 impl<T: Field> Field for Option<T> {
     const BYTES_MIN: usize = 1;
-    fn put(&self, out: &mut Writer<'_>) {
-        out.put(&self.is_some());
+    fn put(&self, out: &mut Vec<u8>) {
+        self.is_some().put(out);
         if let Some(inner) = self {
-            out.put(inner);
+            inner.put(out);
         }
     }
     fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
@@ -313,15 +254,16 @@ impl<T: Field> Field for Option<T> {
 
 impl<T: Field> Field for Vec<T> {
     const BYTES_MIN: usize = 4;
-    fn put(&self, out: &mut Writer<'_>) {
-        out.list(self);
+    fn put(&self, out: &mut Vec<u8>) {
+        // A list of 2^32 items does not fit a message; the frame's bound refuses it before it is sent.
+        u32::try_from(self.len()).unwrap_or(u32::MAX).put(out);
+        self.iter().for_each(|item| item.put(out));
     }
     fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
         const { assert!(T::BYTES_MIN > 0, "a count of nothings would bound nothing") };
-        let count: u32 = input.get()?;
-        let count = usize::try_from(count).map_err(|_| input.malformed("a list too long for this host"))?;
+        let count = input.get::<u32>()? as usize;
         // Before any memory is taken: as many as the bytes that are left can hold at most.
-        if count > input.left() / T::BYTES_MIN {
+        if count > input.rest().len() / T::BYTES_MIN {
             return Err(input.malformed("a list longer than its message"));
         }
         let mut items = Vec::with_capacity(count);

@@ -1,6 +1,6 @@
 //! Appends with a compressed payload, for slow links. Up to half of a journal is the padding of its records.
 
-use crate::codec::{Malformed, Reader, Writer};
+use crate::codec::{Malformed, Reader, structures};
 use crate::message::operation;
 use crate::payload::Payload;
 use xsan_env::{Buf, BufPool};
@@ -15,6 +15,10 @@ const GAIN_DIVISOR: usize = 16;
 pub(crate) struct Envelope {
     pub(crate) operation: u16,
     pub(crate) plain_bytes: u32,
+}
+
+structures! {
+    Envelope { operation: u16, plain_bytes: u32 }
 }
 
 impl Envelope {
@@ -33,11 +37,6 @@ impl Envelope {
         [operation::APPEND, operation::APPEND_RESERVE, operation::APPEND_WITH].contains(&self.operation)
             && self.plain_bytes <= PLAIN_BYTES_MAX
     }
-
-    pub(crate) fn put(self, out: &mut Writer<'_>) {
-        out.put(&self.operation);
-        out.put(&self.plain_bytes);
-    }
 }
 
 /// The operation and the payload that a request stands for. `input` is left at the fields of that operation.
@@ -50,12 +49,12 @@ pub(crate) fn decompress(
     if code != operation::COMPRESSED {
         return Ok((code, payload));
     }
-    let envelope = Envelope { operation: input.get()?, plain_bytes: input.get()? };
+    let envelope: Envelope = input.get()?;
     if !envelope.is_valid() {
         return Err(input.malformed("this request cannot be compressed"));
     }
     let mut plain = pool.get(envelope.plain_bytes as usize);
-    match lz4_flex::block::decompress_into(&payload.into_one(pool), &mut plain) {
+    match lz4_flex::block::decompress_into(&payload.into_one(), &mut plain) {
         Ok(bytes) if bytes == plain.len() => Ok((envelope.operation, plain.freeze().into())),
         _ => Err(input.malformed("the payload cannot be decompressed")),
     }
@@ -64,7 +63,6 @@ pub(crate) fn decompress(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::WireVersion;
 
     /// `append` of 40 bytes.
     const ENVELOPE: [u8; 6] = [3, 0, 40, 0, 0, 0];
@@ -72,9 +70,9 @@ mod tests {
     const BLOCK: [u8; 12] = [0x1f, 0, 1, 0, 14, 0x60, 0, 0, 0, 0, 0, 7];
 
     fn plain(envelope: &[u8], block: &[u8]) -> Result<(u16, Vec<u8>), Malformed> {
-        let (mut input, pool) = (Reader::new(envelope, WireVersion::V3), BufPool::new(0, 0));
+        let (mut input, pool) = (Reader::new(envelope), BufPool::new(0, 0));
         let (operation, payload) = decompress(operation::COMPRESSED, &mut input, Buf::copied(block).into(), &pool)?;
-        Ok((operation, payload.into_one(&pool).to_vec()))
+        Ok((operation, payload.into_one().to_vec()))
     }
 
     #[test]

@@ -69,7 +69,8 @@ impl Limits {
         }
     }
 
-    pub(crate) fn call_for(&self, class: Class) -> Duration {
+    /// How long a node call of this class waits.
+    pub fn call_for(&self, class: Class) -> Duration {
         match class {
             Class::Guest | Class::Control => self.guest_for,
             Class::Bulk => self.bulk_for,

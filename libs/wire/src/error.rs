@@ -76,13 +76,3 @@ pub enum CallError {
     #[error("the node did not understand the message")]
     Malformed,
 }
-
-impl CallError {
-    /// What the caller can do.
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            Self::Unavailable | Self::Full | Self::NotOffered => ErrorKind::Unavailable,
-            Self::TooLarge | Self::Malformed => ErrorKind::Invalid,
-        }
-    }
-}

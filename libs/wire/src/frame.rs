@@ -53,18 +53,9 @@ pub enum Kind {
 
 impl Kind {
     fn from_number(number: u8) -> Option<Self> {
-        Some(match number {
-            1 => Self::Hello,
-            2 => Self::Welcome,
-            3 => Self::Refusal,
-            4 => Self::Request,
-            5 => Self::Answer,
-            6 => Self::OneWay,
-            7 => Self::Ping,
-            8 => Self::Pong,
-            9 => Self::Goodbye,
-            _ => return None,
-        })
+        use Kind::*;
+        let all = [Hello, Welcome, Refusal, Request, Answer, OneWay, Ping, Pong, Goodbye];
+        all.into_iter().find(|kind| *kind as u8 == number)
     }
 }
 

@@ -3,27 +3,23 @@
 //! The client says hello, the server welcomes or refuses. These three messages must be understood by every release for
 //! ever, so they only grow at their end, and what a reader does not know there it skips. Bytes: docs/protocol/wire.md.
 
-use crate::codec::{Field, Malformed, Reader, WireVersion, Writer, structures};
+use crate::codec::{Field, Malformed, Reader, VERSION, enumerations, structures};
 use xsan_types::{ClusterId, NodeId};
 
 /// What a connection is for. Each class has its own connection, so that none waits behind another's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
     /// Guests wait for it: appends, flushes, confirmations, reads.
-    Guest = 1,
+    Guest,
     /// Nobody waits: sealed shards, repair, rebuild, scrub, lists.
-    Bulk = 2,
+    Bulk,
     /// Small and urgent: consensus and membership. A queue of guest data must not look like a dead node.
-    Control = 3,
+    Control,
 }
 
 impl Class {
-    /// All of them.
+    /// All of them, in order.
     pub const ALL: [Self; 3] = [Self::Guest, Self::Bulk, Self::Control];
-
-    fn from_number(number: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|class| *class as u8 == number)
-    }
 }
 
 /// First message of a client.
@@ -66,9 +62,7 @@ pub struct Welcome {
 pub enum Refusal {
     /// No version that both speak.
     #[error(
-        "the peer supports wire versions {0} to {1}, this node supports {oldest} to {newest}: upgrade the older release",
-        oldest = WireVersion::OLDEST.number(),
-        newest = WireVersion::NEWEST.number()
+        "the peer supports wire versions {0} to {1}, this node supports {VERSION} to {VERSION}: upgrade the older release"
     )]
     Version(u16, u16),
     /// Two clusters.
@@ -106,8 +100,15 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    fn numbers(self) -> (u16, u32, u32) {
-        match self {
+    /// Names the version that this build speaks.
+    pub(crate) const VERSION: Self = Self::Version(VERSION, VERSION);
+}
+
+impl Field for Refusal {
+    const BYTES_MIN: usize = 10;
+
+    fn put(&self, out: &mut Vec<u8>) {
+        let (number, first, second): (u16, u32, u32) = match *self {
             Self::Version(oldest, newest) => (1, oldest.into(), newest.into()),
             Self::Cluster => (2, 0, 0),
             Self::Target(node) => (3, node, 0),
@@ -118,12 +119,14 @@ impl Refusal {
             Self::Malformed => (8, 0, 0),
             Self::Retired => (9, 0, 0),
             Self::Other(number) => (number, 0, 0),
-        }
+        };
+        (number, (first, second)).put(out);
     }
 
-    fn from_numbers(number: u16, first: u32, second: u32) -> Self {
+    fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let (number, (first, second)): (u16, (u32, u32)) = input.get()?;
         let version = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
-        match number {
+        Ok(match number {
             1 => Self::Version(version(first), version(second)),
             2 => Self::Cluster,
             3 => Self::Target(first),
@@ -134,41 +137,12 @@ impl Refusal {
             8 => Self::Malformed,
             9 => Self::Retired,
             other => Self::Other(other),
-        }
-    }
-
-    /// A version refusal that names what this build speaks.
-    pub fn version() -> Self {
-        Self::Version(WireVersion::OLDEST.number(), WireVersion::NEWEST.number())
-    }
-
-    /// Its bytes.
-    pub fn put(self, out: &mut Vec<u8>) {
-        let (number, first, second) = self.numbers();
-        let mut out = Writer::new(out, WireVersion::V3);
-        out.put(&number);
-        out.put(&first);
-        out.put(&second);
-    }
-
-    /// Reads one; what follows is skipped.
-    ///
-    /// # Errors
-    /// [`Malformed`]: too short.
-    pub fn get(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut input = Reader::new(bytes, WireVersion::V3);
-        Ok(Self::from_numbers(input.get()?, input.get()?, input.get()?))
+        })
     }
 }
 
-impl Field for Class {
-    const BYTES_MIN: usize = 1;
-    fn put(&self, out: &mut Writer<'_>) {
-        out.put(&(*self as u8));
-    }
-    fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
-        Self::from_number(input.get()?).ok_or_else(|| input.malformed("unknown class of connection"))
-    }
+enumerations! {
+    Class { Guest = 1, Bulk = 2, Control = 3 } else "unknown class of connection"
 }
 
 structures! {
@@ -177,25 +151,12 @@ structures! {
 }
 
 impl Hello {
-    /// Its bytes.
-    pub fn put(&self, out: &mut Vec<u8>) {
-        Writer::new(out, WireVersion::V3).put(self);
-    }
-
-    /// Reads one; what follows is skipped.
-    ///
-    /// # Errors
-    /// [`Malformed`]: too short, or an unknown class.
-    pub fn get(bytes: &[u8]) -> Result<Self, Malformed> {
-        Reader::new(bytes, WireVersion::V3).get()
-    }
-
     /// Judges a hello as the node `node` of `cluster`. `certified`: the node that the client's certificate names, if
     /// there is one.
     ///
     /// # Errors
     /// [`Refusal`]: what to answer. The cluster comes first: a stranger learns nothing else.
-    pub fn judge(&self, cluster: ClusterId, node: NodeId, certified: Option<NodeId>) -> Result<WireVersion, Refusal> {
+    pub fn judge(&self, cluster: ClusterId, node: NodeId, certified: Option<NodeId>) -> Result<(), Refusal> {
         if self.cluster != cluster {
             return Err(Refusal::Cluster);
         }
@@ -205,28 +166,7 @@ impl Hello {
         if self.target != node {
             return Err(Refusal::Target(node.0));
         }
-        common_version(self.versions).ok_or_else(Refusal::version)
-    }
-}
-
-/// The newest version that a peer with versions from the one to the other speaks as well.
-fn common_version((oldest, newest): (u16, u16)) -> Option<WireVersion> {
-    let version = newest.min(WireVersion::NEWEST.number());
-    (version >= oldest && version >= WireVersion::OLDEST.number()).then(|| WireVersion::from_number(version))?
-}
-
-impl Welcome {
-    /// Its bytes.
-    pub fn put(&self, out: &mut Vec<u8>) {
-        Writer::new(out, WireVersion::V3).put(self);
-    }
-
-    /// Reads one; what follows is skipped.
-    ///
-    /// # Errors
-    /// [`Malformed`]: too short.
-    pub fn get(bytes: &[u8]) -> Result<Self, Malformed> {
-        Reader::new(bytes, WireVersion::V3).get()
+        (self.versions.0..=self.versions.1).contains(&VERSION).ok_or(Refusal::VERSION)
     }
 }
 
@@ -249,10 +189,10 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_common_version_is_chosen_and_a_peer_outside_the_range_refused() {
+    fn a_peer_that_lacks_this_version_is_refused() {
         let judge = |versions| Hello { versions, ..hello() }.judge(CLUSTER, NodeId(5), None);
-        assert_eq!(judge((1, 3)), Ok(WireVersion::V3));
-        assert_eq!(judge((1, 9)), Ok(WireVersion::V3));
+        assert_eq!(judge((1, 3)), Ok(()));
+        assert_eq!(judge((1, 9)), Ok(()));
         for outside in [(0, 0), (1, 2), (4, 9), (9, 2), (u16::MAX, u16::MAX)] {
             assert_eq!(judge(outside), Err(Refusal::Version(3, 3)), "{outside:?}");
         }
@@ -263,7 +203,7 @@ mod tests {
         assert_eq!(hello().judge(ClusterId(8), NodeId(5), None), Err(Refusal::Cluster));
         assert_eq!(hello().judge(CLUSTER, NodeId(6), None), Err(Refusal::Target(6)));
         assert_eq!(hello().judge(CLUSTER, NodeId(5), Some(NodeId(3))), Err(Refusal::Certificate(3)));
-        assert_eq!(hello().judge(CLUSTER, NodeId(5), Some(NodeId(2))), Ok(WireVersion::V3));
+        assert_eq!(hello().judge(CLUSTER, NodeId(5), Some(NodeId(2))), Ok(()));
     }
 
     #[test]
@@ -271,10 +211,10 @@ mod tests {
         let mut bytes = Vec::new();
         hello().put(&mut bytes);
         bytes.extend_from_slice(b"something new");
-        assert_eq!(Hello::get(&bytes), Ok(hello()));
-        assert!(Hello::get(&bytes[..20]).is_err());
+        assert_eq!(Reader::new(&bytes).get(), Ok(hello()));
+        assert!(Reader::new(&bytes[..20]).get::<Hello>().is_err());
         let mut bytes = Vec::new();
         Refusal::Other(77).put(&mut bytes);
-        assert_eq!(Refusal::get(&bytes), Ok(Refusal::Other(77)));
+        assert_eq!(Reader::new(&bytes).get(), Ok(Refusal::Other(77)));
     }
 }

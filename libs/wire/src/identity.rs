@@ -22,16 +22,18 @@ use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::version::TLS13;
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig, WantsVerifier};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use xsan_env::Env;
-use xsan_types::{ClusterId, ErrorKind, NodeId};
+use xsan_env::{Env, Mutex};
+use xsan_types::{ClusterId, NodeId};
 
 /// ECDSA on P-256: 65 bytes of public key, spoken by every TLS library.
 static ALGORITHM: &SignatureAlgorithm = &rcgen::PKCS_ECDSA_P256_SHA256;
@@ -71,13 +73,6 @@ pub enum IdentityError {
     /// A certificate of an earlier generation.
     #[error("the peer's certificate was replaced by a rotation")]
     Retired,
-}
-
-impl IdentityError {
-    /// All are wrong configuration.
-    pub fn kind(&self) -> ErrorKind {
-        ErrorKind::Invalid
-    }
 }
 
 /// The name of a node in its certificate.
@@ -235,7 +230,7 @@ impl TimeProvider for Clock {
 
 /// Both sides of TLS for one node: mutual, 1.3 only, one CA.
 pub struct Tls {
-    cluster: ClusterId,
+    pub(crate) cluster: ClusterId,
     state: Mutex<State>,
     /// Increases with every change of `state`, so that connections need not lock it.
     revision: AtomicU64,
@@ -283,56 +278,46 @@ impl Tls {
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone())?;
         let roots = Arc::new(roots);
-        let (provider, clock) = provider_and_clock(env);
-        let mut client = ClientConfig::builder_with_details(Arc::clone(&provider), clock)
-            .with_protocol_versions(&[&rustls::version::TLS13])?
+        let mut client = client_builder(env)
             .with_root_certificates(Arc::clone(&roots))
             .with_client_auth_cert(vec![certificate.clone()], key.clone_key())?;
         // Connections are few and long-lived, so each one proves its certificate again.
         client.resumption = Resumption::disabled();
+        let proof = |chain| CertifiedKey::from_der(chain, key.clone_key(), &provider()).map(SingleCertAndKey::from);
         // A joining host has no certificate. It checks the CA in the chain against its token.
         let mut join =
-            server_config(env, WebPkiClientVerifier::no_client_auth(), vec![certificate.clone(), ca], key.clone_key())?;
+            server_config(env, WebPkiClientVerifier::no_client_auth(), proof(vec![certificate.clone(), ca])?);
         join.alpn_protocols = vec![JOIN_ALPN.to_vec()];
-        let members = WebPkiClientVerifier::builder_with_provider(roots, provider).build()?;
-        let server = server_config(env, members, vec![certificate], key)?;
+        let members = WebPkiClientVerifier::builder_with_provider(roots, provider()).build()?;
+        let server = server_config(env, members, proof(vec![certificate])?);
         let configs = Configs { generation, client: Arc::new(client), server: Arc::new(server), join: Arc::new(join) };
         let state = Mutex::new(State { configs, minimum_generations: BTreeMap::new() });
         Ok(Arc::new(Self { cluster, state, revision: AtomicU64::new(1) }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn configs(&self) -> Configs {
-        self.state().configs.clone()
+        self.state.lock().configs.clone()
     }
 
     /// The generation of this node's certificate.
     pub fn generation(&self) -> u64 {
-        self.state().configs.generation
+        self.state.lock().configs.generation
     }
 
     /// Uses the certificate and key of `new` from now on. Links connect again before they send anything else.
     pub fn replace_certificate(&self, new: &Self) {
         let configs = new.configs();
-        self.state().configs = configs;
+        self.state.lock().configs = configs;
         self.revision.fetch_add(1, Ordering::Release);
     }
 
     /// Refuses the earlier certificates of these nodes, also on connections that are already open.
     pub fn set_minimum_generations(&self, minimums: BTreeMap<NodeId, u64>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.minimum_generations != minimums {
             state.minimum_generations = minimums;
             self.revision.fetch_add(1, Ordering::Release);
         }
-    }
-
-    /// The name that the certificate of `node` must have.
-    pub(crate) fn name_of(&self, node: NodeId) -> Option<ServerName<'static>> {
-        server_name(self.cluster, node)
     }
 
     /// The credentials of a connection that was made with `own`, and whose peer showed these verified certificates.
@@ -372,7 +357,7 @@ impl Credentials {
     pub(crate) fn validity(&mut self) -> Validity {
         let revision = self.tls.revision.load(Ordering::Acquire);
         if self.checked.0 != revision {
-            let state = self.tls.state();
+            let state = self.tls.state.lock();
             let validity = match state.minimum_generations.get(&self.peer) {
                 Some(minimum) if self.peer_generation < *minimum => Validity::PeerRetired,
                 _ if self.own_generation != state.configs.generation => Validity::OwnReplaced,
@@ -384,12 +369,8 @@ impl Credentials {
     }
 }
 
-pub(crate) fn certified_node(certificate: &CertificateDer<'_>, cluster: ClusterId) -> Result<NodeId, IdentityError> {
-    certified(certificate, cluster).map(|(node, _)| node)
-}
-
 /// The node and the generation that a certificate names.
-fn certified(certificate: &CertificateDer<'_>, cluster: ClusterId) -> Result<(NodeId, u64), IdentityError> {
+pub(crate) fn certified(certificate: &CertificateDer<'_>, cluster: ClusterId) -> Result<(NodeId, u64), IdentityError> {
     let certificate = webpki::EndEntityCert::try_from(certificate).map_err(|_| IdentityError::NoNode)?;
     let node = certificate.valid_dns_names().find_map(|name| named_node(name, cluster)).ok_or(IdentityError::NoNode)?;
     let suffix = format!(".{}", node_name(cluster, node));
@@ -398,20 +379,25 @@ fn certified(certificate: &CertificateDer<'_>, cluster: ClusterId) -> Result<(No
     Ok((node, generation.unwrap_or(0)))
 }
 
-/// What every configuration is made of.
-pub(crate) fn provider_and_clock(env: &Env) -> (Arc<CryptoProvider>, Arc<dyn TimeProvider>) {
-    (provider(), Arc::new(Clock(env.clone())))
+/// The beginning of every client's configuration.
+pub(crate) fn client_builder(env: &Env) -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    let builder = ClientConfig::builder_with_details(provider(), Arc::new(Clock(env.clone())));
+    builder.with_protocol_versions(&[&TLS13]).expect("the provider supports TLS 1.3")
 }
 
 /// The name that the certificate of `node` must have.
-pub(crate) fn server_name(cluster: ClusterId, node: NodeId) -> Option<ServerName<'static>> {
-    ServerName::try_from(node_name(cluster, node)).ok()
+pub(crate) fn server_name(cluster: ClusterId, node: NodeId) -> ServerName<'static> {
+    ServerName::try_from(node_name(cluster, node)).expect("a DNS name")
+}
+
+pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
+    ::ring::digest::digest(&::ring::digest::SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 /// AES-128 first: as safe here as AES-256, with ten rounds instead of fourteen for bytes that every guest write pays for.
 /// Without AES instructions, ChaCha20 is several times faster. The client's order decides.
 #[expect(deprecated, reason = "ring needs no second library of ciphers")]
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     let mut cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384];
     cipher_suites.insert(if has_aes_instructions() { 2 } else { 0 }, TLS13_CHACHA20_POLY1305_SHA256);
@@ -427,20 +413,18 @@ fn has_aes_instructions() -> bool {
     false
 }
 
-fn server_config(
+/// A server that proves itself anew on every connection.
+pub(crate) fn server_config(
     env: &Env,
-    verifier: Arc<dyn ClientCertVerifier>,
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-) -> Result<ServerConfig, IdentityError> {
-    let (provider, clock) = provider_and_clock(env);
-    let mut config = ServerConfig::builder_with_details(provider, clock)
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(chain, key)?;
+    clients: Arc<dyn ClientCertVerifier>,
+    own: impl ResolvesServerCert + 'static,
+) -> ServerConfig {
+    let builder = ServerConfig::builder_with_details(provider(), Arc::new(Clock(env.clone())));
+    let builder = builder.with_protocol_versions(&[&TLS13]).expect("the provider supports TLS 1.3");
+    let mut config = builder.with_client_cert_verifier(clients).with_cert_resolver(Arc::new(own));
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
-    Ok(config)
+    config
 }
 
 #[cfg(test)]
@@ -456,10 +440,10 @@ mod tests {
         let key = NodeKey::new().expect("made");
         let pem = ca.issue(NodeId(42), key.public()).expect("issued");
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
-        assert_eq!(certified_node(&der, cluster).expect("named"), NodeId(42));
-        assert!(certified_node(&der, other).is_err());
+        assert_eq!(certified(&der, cluster).expect("named"), (NodeId(42), 0));
+        assert!(certified(&der, other).is_err());
         let ca_der = CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).expect("a certificate");
-        assert!(certified_node(&ca_der, cluster).is_err(), "the CA is no node");
+        assert!(certified(&ca_der, cluster).is_err(), "the CA is no node");
     }
 
     #[test]

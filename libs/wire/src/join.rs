@@ -4,15 +4,13 @@
 //! The joiner believes a server whose certificate chain leads to the CA that its token names; the server's service believes
 //! the secret in the request. Bytes: docs/protocol/wire.md.
 
-use crate::identity::{IdentityError, certified_node};
+use crate::codec::{Field, decode, structures};
+use crate::identity::{IdentityError, certified, client_builder, provider, server_name, sha256};
 use data_encoding::HEXLOWER_PERMISSIVE;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error as TlsError, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, DigitallySignedStruct, Error as TlsError, RootCertStore, SignatureScheme};
 use std::fmt;
 use std::io;
 use std::str::FromStr;
@@ -22,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Stream};
-use xsan_types::{ClusterId, crc32c};
+use xsan_types::{ClusterId, Crc32c, crc32c};
 
 /// What a client asks for in TLS that wants to join.
 pub const JOIN_ALPN: &[u8] = b"xsan-join/1";
@@ -34,8 +32,6 @@ pub(crate) const JOIN_FOR: Duration = Duration::from_secs(30);
 pub(crate) const JOINS_MAX: usize = 8;
 
 const PREFIX: &str = "xsan1-";
-const FIELD_BYTES: usize = 16 + 32 + 8 + 16;
-const TOKEN_BYTES: usize = FIELD_BYTES + 4;
 
 /// Lets hosts in. Request and answer are bytes of its own format.
 pub trait JoinService: Send + Sync + 'static {
@@ -50,6 +46,10 @@ pub struct JoinToken {
     authority: [u8; 32],
     number: u64,
     secret: [u8; 16],
+}
+
+structures! {
+    JoinToken { cluster: ClusterId, authority: [u8; 32], number: u64, secret: [u8; 16] }
 }
 
 impl fmt::Debug for JoinToken {
@@ -67,11 +67,6 @@ pub enum TokenError {
     /// A part is missing, or a letter is wrong.
     #[error("the token is truncated or mistyped")]
     Damaged,
-}
-
-fn sha256(bytes: &[u8]) -> [u8; 32] {
-    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
-    digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 impl JoinToken {
@@ -116,12 +111,9 @@ impl JoinToken {
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = Vec::with_capacity(TOKEN_BYTES);
-        bytes.extend_from_slice(&self.cluster.0.to_le_bytes());
-        bytes.extend_from_slice(&self.authority);
-        bytes.extend_from_slice(&self.number.to_le_bytes());
-        bytes.extend_from_slice(&self.secret);
-        bytes.extend_from_slice(&crc32c(&bytes).0.to_le_bytes());
+        let mut bytes = Vec::new();
+        self.put(&mut bytes);
+        crc32c(&bytes).put(&mut bytes);
         write!(f, "{PREFIX}{}", HEXLOWER_PERMISSIVE.encode(&bytes))
     }
 }
@@ -131,27 +123,10 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let digits = text.trim().strip_prefix(PREFIX).ok_or(TokenError::Prefix)?.as_bytes();
-        let bytes = HEXLOWER_PERMISSIVE.decode(digits).ok().filter(|bytes| bytes.len() == TOKEN_BYTES);
-        let bytes = bytes.ok_or(TokenError::Damaged)?;
-        let (fields, crc) = bytes.split_at(FIELD_BYTES);
-        if crc != crc32c(fields).0.to_le_bytes() {
-            return Err(TokenError::Damaged);
-        }
-        let mut rest = fields;
-        Ok(Self {
-            cluster: ClusterId(u128::from_le_bytes(take(&mut rest))),
-            authority: take(&mut rest),
-            number: u64::from_le_bytes(take(&mut rest)),
-            secret: take(&mut rest),
-        })
+        let bytes = HEXLOWER_PERMISSIVE.decode(digits).map_err(|_| TokenError::Damaged)?;
+        let (token, crc): (Self, Crc32c) = decode(&bytes).map_err(|_| TokenError::Damaged)?;
+        if crc == crc32c(&bytes[..Self::BYTES_MIN]) { Ok(token) } else { Err(TokenError::Damaged) }
     }
-}
-
-/// The next `N` of bytes that were counted before.
-fn take<const N: usize>(rest: &mut &[u8]) -> [u8; N] {
-    let (first, tail) = rest.split_first_chunk::<N>().expect("all fields together are as long as was checked");
-    *rest = tail;
-    *first
 }
 
 /// Why a host could not ask to be let in.
@@ -179,7 +154,14 @@ pub async fn join(
     request: &[u8],
     patience: Duration,
 ) -> Result<Vec<u8>, JoinError> {
-    exchange(env, stream, (token.cluster, Some(token.authority)), request, patience).await
+    exchange(
+        env,
+        stream,
+        PinnedAuthority { cluster: token.cluster, authority: Some(token.authority) },
+        request,
+        patience,
+    )
+    .await
 }
 
 /// As [`join`], with a server that claims to be of `cluster` under any CA. It is not authenticated: the request must hold no
@@ -194,17 +176,19 @@ pub async fn inquire(
     request: &[u8],
     patience: Duration,
 ) -> Result<Vec<u8>, JoinError> {
-    exchange(env, stream, (cluster, None), request, patience).await
+    exchange(env, stream, PinnedAuthority { cluster, authority: None }, request, patience).await
 }
 
 async fn exchange(
     env: &Env,
     stream: Stream,
-    (cluster, authority): (ClusterId, Option<[u8; 32]>),
+    verifier: PinnedAuthority,
     request: &[u8],
     patience: Duration,
 ) -> Result<Vec<u8>, JoinError> {
-    let config = client_config(env, cluster, authority).map_err(JoinError::Stranger)?;
+    let mut config =
+        client_builder(env).dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
+    config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
     let exchange = async {
         // Which node it is, is read from its certificate: the name asked for is not looked at.
@@ -248,26 +232,12 @@ async fn get<S: AsyncRead + Unpin>(stream: &mut S) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn client_config(env: &Env, cluster: ClusterId, authority: Option<[u8; 32]>) -> io::Result<ClientConfig> {
-    let (provider, clock) = crate::identity::provider_and_clock(env);
-    let verifier = Arc::new(PinnedAuthority { cluster, authority, provider: Arc::clone(&provider) });
-    let mut config = ClientConfig::builder_with_details(provider, clock)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(io::Error::other)?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
-    config.alpn_protocols = vec![JOIN_ALPN.to_vec()];
-    Ok(config)
-}
-
 /// Believes servers whose chain ends in the CA that a token names.
 #[derive(Debug)]
 struct PinnedAuthority {
     cluster: ClusterId,
     /// SHA-256 of the CA's certificate; `None`: whichever the server shows.
     authority: Option<[u8; 32]>,
-    provider: Arc<CryptoProvider>,
 }
 
 impl ServerCertVerifier for PinnedAuthority {
@@ -284,12 +254,10 @@ impl ServerCertVerifier for PinnedAuthority {
         let authority = intermediates.iter().find(is_pinned).ok_or_else(unknown)?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;
-        let node = certified_node(end_entity, self.cluster).map_err(|_| unknown())?;
-        let name = crate::identity::server_name(self.cluster, node).ok_or_else(unknown)?;
-        let builder =
-            rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&self.provider));
+        let (node, _) = certified(end_entity, self.cluster).map_err(|_| unknown())?;
+        let builder = rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
         let verifier = builder.build().map_err(|error| TlsError::General(error.to_string()))?;
-        verifier.verify_server_cert(end_entity, &[], &name, &[], now)
+        verifier.verify_server_cert(end_entity, &[], &server_name(self.cluster, node), &[], now)
     }
 
     fn verify_tls12_signature(
@@ -307,12 +275,12 @@ impl ServerCertVerifier for PinnedAuthority {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
-        let algorithms = &self.provider.signature_verification_algorithms;
+        let algorithms = &provider().signature_verification_algorithms;
         rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
 }
 

@@ -9,11 +9,11 @@ mod connection;
 mod outbox;
 mod window;
 
-use crate::codec::WireVersion;
+use crate::codec::{Field, Reader, VERSION};
 use crate::config::Endpoint;
 use crate::error::{CallError, ConnectError};
 use crate::frame::{Bounds, FLAG_PIECES, Header, Input, Kind, Output};
-use crate::handshake::{Class, Hello, Refusal, Welcome};
+use crate::handshake::{Class, Hello, Welcome};
 use crate::payload::Payload;
 use crate::route::{Relay, Route, TUNNEL};
 use crate::service::ServiceId;
@@ -24,12 +24,12 @@ use outbox::{Outbox, Request};
 pub(crate) use outbox::{SMALL_BYTES_MAX, Waiting};
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 pub(crate) use window::{Allowance, SharedWindow};
-use xsan_env::{Moment, Stream};
+use xsan_env::{Moment, Mutex, Stream};
 use xsan_types::{DeviceId, NodeId};
 
 /// An idle connection is looked after by the kernel, so that it costs no timer here.
@@ -96,7 +96,7 @@ pub(crate) struct Link(Arc<Shared>);
 
 impl Drop for Link {
     fn drop(&mut self) {
-        self.0.state().closed = true;
+        self.0.state.lock().closed = true;
         self.0.task.wake();
     }
 }
@@ -106,7 +106,6 @@ pub(crate) struct Call {
     pub(crate) service: ServiceId,
     pub(crate) operation: u16,
     pub(crate) payload: Payload,
-    pub(crate) in_pieces: bool,
     /// Bulk bytes expected back.
     pub(crate) answer_bytes: u32,
     /// The device that it is for.
@@ -115,6 +114,13 @@ pub(crate) struct Call {
     pub(crate) patience: Duration,
     /// Who waits; `None`: a one-way message.
     pub(crate) waiting: Option<Waiting>,
+}
+
+impl Call {
+    /// A call without bulk bytes, for no particular device.
+    pub(crate) fn of_service(service: ServiceId, operation: u16, patience: Duration, waiting: Option<Waiting>) -> Self {
+        Self { service, operation, payload: Payload::None, answer_bytes: 0, device: None, patience, waiting }
+    }
 }
 
 impl Link {
@@ -147,11 +153,11 @@ impl Link {
     }
 
     pub(crate) fn state(&self) -> LinkState {
-        self.0.state().link.clone()
+        self.0.state.lock().link.clone()
     }
 
     pub(crate) fn end_backoff(&self) {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         if matches!(state.link, LinkState::Down { .. }) {
             state.link = LinkState::Idle;
         }
@@ -159,19 +165,19 @@ impl Link {
 
     /// The route has changed, so earlier failures no longer count.
     pub(crate) fn follow_route(&self) {
-        self.0.state().failures = 0;
+        self.0.state.lock().failures = 0;
         self.end_backoff();
         self.0.task.wake();
     }
 
     /// See [`Outbox::large_bytes`].
     pub(crate) fn large_bytes(&self) -> u64 {
-        self.0.state().outbox.large_bytes()
+        self.0.state.lock().outbox.large_bytes()
     }
 
     /// Whether calls fail at once because the last attempt to connect failed.
     pub(crate) fn is_backing_off(&self) -> bool {
-        matches!(self.0.state().link, LinkState::Down { until, .. } if until > self.0.endpoint.env.now())
+        matches!(self.0.state.lock().link, LinkState::Down { until, .. } if until > self.0.endpoint.env.now())
     }
 
     /// Queues a frame; `meta` writes its fixed part. Frames for one device leave in the order of these calls.
@@ -185,12 +191,12 @@ impl Link {
         let header = Header {
             kind: if is_request { Kind::Request } else { Kind::OneWay },
             service: call.service.0,
-            flags: if call.in_pieces { FLAG_PIECES } else { 0 },
+            flags: if matches!(call.payload, Payload::Pieces(_)) { FLAG_PIECES } else { 0 },
             code: call.operation,
             deadline_ms: u32::try_from(call.patience.as_millis()).unwrap_or(u32::MAX),
             id: 0,
         };
-        let mut state = shared.state();
+        let mut state = shared.state.lock();
         if let LinkState::Down { until, .. } = &state.link
             && *until > now
         {
@@ -220,10 +226,6 @@ impl Link {
 }
 
 impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn run(self: Arc<Self>) {
         while self.work().await {
             let relay = self.route.relay();
@@ -232,10 +234,7 @@ impl Shared {
             let end = match connected {
                 None => None,
                 Some(Ok((transport, input, welcome))) => {
-                    {
-                        let mut state = self.state();
-                        state.link = LinkState::Up;
-                    }
+                    self.state.lock().link = LinkState::Up;
                     tracing::info!(node = %self.target, class = ?self.class, version = welcome.version, "connected");
                     connection::run(&self, transport, input, &welcome, via).await
                 }
@@ -245,7 +244,7 @@ impl Shared {
             self.ended(end.filter(|_| self.route.is(via)));
         }
         let failed = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.link = LinkState::Idle;
             state.outbox.fail_all()
         };
@@ -256,7 +255,7 @@ impl Shared {
     async fn work(&self) -> bool {
         poll_fn(|context| {
             self.task.register(context.waker());
-            let state = self.state();
+            let state = self.state.lock();
             if state.closed {
                 Poll::Ready(false)
             } else if state.outbox.has_queued() {
@@ -270,7 +269,7 @@ impl Shared {
 
     /// Connects, with an eye on the deadlines of those who wait already. `None`: the link was closed, or the route has changed.
     async fn connected(&self, relay: Option<Relay>) -> Option<Result<(Transport, Input, Welcome), ConnectError>> {
-        self.state().link = LinkState::Connecting;
+        self.state.lock().link = LinkState::Connecting;
         let env = &self.endpoint.env;
         let mut timer = Timer::new(env);
         let limit = self.endpoint.limits.connect_for;
@@ -285,18 +284,18 @@ impl Shared {
         }));
         poll_fn(|context| {
             self.task.register(context.waker());
-            if self.state().closed || !self.route.is(via) {
+            if self.state.lock().closed || !self.route.is(via) {
                 return Poll::Ready(None);
             }
             if let Poll::Ready(result) = connecting.as_mut().poll(context) {
                 return Poll::Ready(Some(result.unwrap_or(Err(ConnectError::Silent))));
             }
             loop {
-                let due = self.state().outbox.earliest();
+                let due = self.state.lock().outbox.earliest();
                 if !timer.poll(context, due) {
                     return Poll::Pending;
                 }
-                let expired = self.state().outbox.expire(env.now());
+                let expired = self.state.lock().outbox.expire(env.now());
                 drop(expired);
             }
         })
@@ -308,25 +307,26 @@ impl Shared {
             Some(relay) => self.open_tunnel(relay).await,
             None => self.connect.connect().await,
         };
-        let (transport, mut input, welcome) = self.shake(stream.map_err(ConnectError::Connect)?, self.target).await?;
-        WireVersion::from_number(welcome.version).ok_or(ConnectError::Version(welcome.version))?;
+        let (transport, mut input, welcome) =
+            self.handshake(stream.map_err(ConnectError::Connect)?, self.target).await?;
+        (welcome.version == VERSION).ok_or(ConnectError::Version(welcome.version))?;
         input.set_bounds(Bounds::PEERS);
         Ok((transport, input, welcome))
     }
 
     /// A refusal of the relay is not one of the target, so it counts as a failure to connect.
     async fn open_tunnel(&self, relay: Relay) -> std::io::Result<Stream> {
-        let shaken = self.shake(relay.connect.connect().await?, relay.node).await;
-        Ok(shaken.map_err(std::io::Error::other)?.0.into_stream())
+        let opened = self.handshake(relay.connect.connect().await?, relay.node).await;
+        Ok(opened.map_err(std::io::Error::other)?.0.into_stream())
     }
 
     /// The handshake with `server`, which is the target or a relay.
-    async fn shake(&self, stream: Stream, server: NodeId) -> Result<(Transport, Input, Welcome), ConnectError> {
+    async fn handshake(&self, stream: Stream, server: NodeId) -> Result<(Transport, Input, Welcome), ConnectError> {
         let endpoint = &self.endpoint;
         stream.keep_alive(KEEP_ALIVE);
         let mut transport = Transport::client(endpoint, stream, server).await?;
         let hello = Hello {
-            versions: (WireVersion::OLDEST.number(), WireVersion::NEWEST.number()),
+            versions: (VERSION, VERSION),
             cluster: endpoint.cluster,
             node: endpoint.node,
             instance: endpoint.instance,
@@ -339,13 +339,11 @@ impl Shared {
         output.push(&Header { code, ..Header::of(Kind::Hello) }, Payload::None, |out| hello.put(out));
         transport.send_all(&mut output).await.map_err(ConnectError::Io)?;
         let mut input = Input::new(endpoint.pool.clone(), Bounds::HANDSHAKE, transport.is_buffered());
-        let welcome = {
-            let frame = transport.receive_frame(&mut input).await?;
-            match frame.header.kind {
-                Kind::Welcome => Welcome::get(frame.meta)?,
-                Kind::Refusal => return Err(Refusal::get(frame.meta)?.into()),
-                _ => return Err(crate::frame::FrameError::Unexpected.into()),
-            }
+        let frame = transport.receive_frame(&mut input).await?;
+        let welcome: Welcome = match frame.header.kind {
+            Kind::Welcome => Reader::new(frame.meta).get()?,
+            Kind::Refusal => return Err(ConnectError::Refused(Reader::new(frame.meta).get()?)),
+            _ => return Err(crate::frame::FrameError::Unexpected.into()),
         };
         if welcome.node != server {
             return Err(ConnectError::WrongNode { wanted: server, found: welcome.node });
@@ -356,7 +354,7 @@ impl Shared {
     /// The connection is gone, or was not made. `None`: it ended in order.
     fn ended(&self, end: Option<ConnectError>) {
         let failed = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             match end {
                 None => {
                     state.link = LinkState::Idle;

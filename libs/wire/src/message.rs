@@ -1,10 +1,11 @@
 //! Requests to a storage node and its answers as bytes. Bytes: docs/protocol/wire.md.
 
 mod answer;
-mod request;
+mod calls;
+mod part;
 
-pub use answer::{NodeAnswer, get_error, put_error};
-pub use request::{NodeRequest, operation};
+pub use answer::{Answer, NodeAnswer, PendingAnswer};
+pub use calls::{NodeProxy, NodeRequest, operation};
 
 #[cfg(test)]
 mod tests;

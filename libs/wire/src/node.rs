@@ -84,7 +84,7 @@ pub struct AppendMode {
 }
 
 /// The answer of a node that cannot flush with an append.
-fn unflushed(length: NodeResult<u64>) -> NodeResult<Appended> {
+pub fn unflushed(length: NodeResult<u64>) -> NodeResult<Appended> {
     Box::pin(async move { length.await.map(Appended::unflushed) })
 }
 
@@ -399,16 +399,4 @@ pub trait NodeApi: Send + Sync + 'static {
         bytes: u64,
         hash: [u8; 32],
     ) -> NodeResult<()>;
-}
-
-/// Implements methods of [`NodeApi`] for a wrapper around another node.
-///
-/// `via: name(arguments) -> Answer;` expands to a method that returns `self.via(|node| node.name(arguments))`.
-#[macro_export]
-macro_rules! forward_node_calls {
-    ($($via:ident: $name:ident($($argument:ident: $type:ty),*) -> $answer:ty;)*) => {$(
-        fn $name(&self, $($argument: $type),*) -> $crate::node::NodeResult<$answer> {
-            self.$via(|node| node.$name($($argument),*))
-        }
-    )*};
 }

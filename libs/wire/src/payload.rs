@@ -35,20 +35,11 @@ impl Payload {
     }
 
     /// The bytes in one piece: copied together only if they are not (which no sender of this crate does).
-    pub fn into_one(self, pool: &BufPool) -> Buf {
+    pub fn into_one(self) -> Buf {
         match self {
             Self::None => Buf::new(),
             Self::One(buf) => buf,
-            Self::Pieces(mut pieces) if pieces.len() <= 1 => pieces.pop().unwrap_or_default(),
-            Self::Pieces(pieces) => {
-                let mut whole = pool.get(pieces.iter().map(|piece| piece.len()).sum());
-                let mut at = 0;
-                for piece in pieces {
-                    whole[at..at + piece.len()].copy_from_slice(&piece);
-                    at += piece.len();
-                }
-                whole.freeze()
-            }
+            Self::Pieces(pieces) => Buf::joined(&pieces),
         }
     }
 

@@ -5,7 +5,6 @@ use crate::error::CallError;
 use crate::handshake::Class;
 use crate::lanes::Lanes;
 use crate::link::{Call, Link, LinkState, Waiting};
-use crate::payload::Payload;
 use crate::route::{Relay, Route};
 use crate::service::ServiceId;
 use crate::transport::Connect;
@@ -26,6 +25,7 @@ const BYPASS_FROM_BYTES: u64 = 128 << 10;
 pub struct Peer {
     pub(crate) endpoint: Endpoint,
     node: NodeId,
+    /// In the order of [`Class::ALL`].
     links: [Lanes; 3],
     /// A second guest link, on which small reads bypass large calls.
     bypass: Lanes,
@@ -63,12 +63,7 @@ impl Peer {
     }
 
     fn lanes(&self, class: Class) -> &Lanes {
-        let index = match class {
-            Class::Guest => 0,
-            Class::Bulk => 1,
-            Class::Control => 2,
-        };
-        &self.links[index]
+        &self.links[class as usize]
     }
 
     /// The link for a guest's small read. It shares messages with other small calls unless it would wait behind large ones.
@@ -148,16 +143,7 @@ impl Peer {
         patience: Duration,
     ) -> BoxFuture<'static, Result<Vec<u8>, CallError>> {
         let (sender, receiver) = oneshot::channel();
-        let call = Call {
-            service,
-            operation,
-            payload: Payload::None,
-            in_pieces: false,
-            answer_bytes: 0,
-            device: None,
-            patience,
-            waiting: Some(Waiting::Service(sender)),
-        };
+        let call = Call::of_service(service, operation, patience, Some(Waiting::Service(sender)));
         match self.link(class).call(call, |out| out.extend_from_slice(body)) {
             Ok(()) => Box::pin(async move { receiver.await.unwrap_or(Err(CallError::Unavailable)) }),
             Err(error) => Box::pin(ready(Err(error))),
@@ -169,16 +155,7 @@ impl Peer {
     /// # Errors
     /// [`CallError`]: it will certainly not arrive.
     pub fn send(&self, class: Class, service: ServiceId, operation: u16, body: &[u8]) -> Result<(), CallError> {
-        let call = Call {
-            service,
-            operation,
-            payload: Payload::None,
-            in_pieces: false,
-            answer_bytes: 0,
-            device: None,
-            patience: Duration::ZERO,
-            waiting: None,
-        };
+        let call = Call::of_service(service, operation, Duration::ZERO, None);
         self.link(class).call(call, |out| out.extend_from_slice(body))
     }
 }

@@ -1,9 +1,10 @@
 //! The route of all connections to one peer: direct, or through a tunnel at another node (docs/design/hosts.md#relays).
 
 use crate::transport::Connect;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Notify;
+use xsan_env::Mutex;
 use xsan_types::NodeId;
 
 /// The code in the header of a hello that asks for a tunnel to its target.
@@ -37,11 +38,11 @@ fn key_of(relay: Option<NodeId>) -> u64 {
 
 impl Route {
     pub(crate) fn relay(&self) -> Option<Relay> {
-        self.relay.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.relay.lock().clone()
     }
 
     pub(crate) fn set(&self, relay: Option<Relay>) {
-        let mut current = self.relay.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.relay.lock();
         self.key.store(key_of(relay.as_ref().map(|relay| relay.node)), Ordering::Release);
         *current = relay;
     }

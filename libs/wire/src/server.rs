@@ -4,6 +4,7 @@ mod dispatch;
 mod session;
 mod tunnel;
 
+use crate::codec::{Field, Reader, VERSION};
 use crate::config::Endpoint;
 use crate::error::ConnectError;
 use crate::frame::{Bounds, FrameError, Header, Input, Kind, Output};
@@ -16,17 +17,17 @@ use crate::service::{PeerInfo, Services};
 use crate::transport::{Arrival, ReadAhead, Transport};
 use futures::task::AtomicWaker;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::mem::DropGuard;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use tokio_rustls::TlsStream;
 use tunnel::Tunnel;
 use xsan_env::descriptors::{self, Purpose};
 use xsan_env::workers::Work;
-use xsan_env::{Listener, Stream};
+use xsan_env::{Listener, Mutex, Stream};
 use xsan_types::NodeId;
 
 /// Pause after a failed accept (out of descriptors): the next one would fail as well.
@@ -41,16 +42,6 @@ const HANDSHAKES_DIVISOR: usize = 16;
 
 /// A client whose host has vanished without a word is noticed by the kernel after about twice this; costs nothing else.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
-
-/// What connections are told.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Order {
-    Run = 0,
-    /// Begin nothing new, answer what was begun, say goodbye.
-    Drain = 1,
-    /// End now. What was begun still runs to its end, unanswered.
-    Cut = 2,
-}
 
 /// One connection, from its acceptance on.
 #[derive(Default)]
@@ -70,8 +61,9 @@ pub(crate) struct Entry {
 struct Shared {
     endpoint: Endpoint,
     services: Services,
-    order: AtomicU8,
-    ordered: Notify,
+    /// Connections begin nothing new, answer what was begun, and say goodbye.
+    is_stopping: AtomicBool,
+    stopping: Notify,
     sessions: Mutex<Sessions>,
     ended: Notify,
     /// Joiners that may be served now.
@@ -91,13 +83,12 @@ impl Sessions {
             Some(_) => HANDSHAKES_MAX.min(descriptors::limit() / HANDSHAKES_DIVISOR),
             None => HANDSHAKES_MAX,
         };
-        let mut unfinished = self.entries.values().filter(|entry| entry.link().is_none() && !entry.is_cut());
+        let mut unfinished = self.entries.values().filter(|entry| entry.link.lock().is_none() && !entry.is_cut());
         if let Some(oldest) = unfinished.next()
             && unfinished.count() + 1 >= limit
         {
             descriptors::PEERS.record("too many unfinished handshakes; the oldest was closed");
-            oldest.cut.store(true, Ordering::Release);
-            oldest.task.wake();
+            oldest.cut();
         }
     }
 }
@@ -108,20 +99,14 @@ impl Sessions {
 #[derive(Clone)]
 pub struct Server(Arc<Shared>);
 
-impl fmt::Debug for Server {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Server({})", self.0.endpoint.node)
-    }
-}
-
 impl Server {
     /// A server of `endpoint`'s node.
     pub fn new(endpoint: &Endpoint, services: Services) -> Self {
         Self(Arc::new(Shared {
             endpoint: endpoint.clone(),
             services,
-            order: AtomicU8::new(Order::Run as u8),
-            ordered: Notify::new(),
+            is_stopping: AtomicBool::new(false),
+            stopping: Notify::new(),
             sessions: Mutex::default(),
             ended: Notify::new(),
             joins: Semaphore::new(JOINS_MAX),
@@ -134,14 +119,14 @@ impl Server {
         let address = listener.describe();
         tracing::info!(address, node = %shared.endpoint.node, tls = shared.endpoint.tls.is_some(), "listening for nodes");
         loop {
-            // Before looking at the order: one that comes in between is not missed.
-            let ordered = shared.ordered.notified();
-            if shared.order() > Order::Run {
+            // Before looking: a stop that comes in between is not missed.
+            let stopping = shared.stopping.notified();
+            if shared.is_stopping() {
                 return;
             }
             let accepted = tokio::select! {
                 biased;
-                () = ordered => continue,
+                () = stopping => continue,
                 accepted = listener.accept() => accepted,
             };
             match accepted {
@@ -165,8 +150,8 @@ impl Server {
 
     /// Serves one connection in a task of its own.
     pub fn accept(&self, stream: Stream) {
-        let (number, entry) = {
-            let mut sessions = self.0.sessions();
+        let entry = {
+            let mut sessions = self.0.sessions.lock();
             sessions.next += 1;
             sessions.limit_handshakes(&stream);
             if !stream.may_be_kept(Purpose::Peer) {
@@ -177,17 +162,21 @@ impl Server {
                 return descriptors::PEERS.record("too many connections");
             }
             let entry = Arc::new(Entry { number: sessions.next, ..Entry::default() });
-            let number = sessions.next;
-            sessions.entries.insert(number, Arc::clone(&entry));
-            (number, entry)
+            sessions.entries.insert(entry.number, Arc::clone(&entry));
+            entry
         };
-        let place = Place { shared: Arc::clone(&self.0), number };
+        let number = entry.number;
+        // Whatever happens to the task, the connection leaves the table.
+        let shared = DropGuard::new(Arc::clone(&self.0), move |shared| {
+            shared.sessions.lock().entries.remove(&number);
+            shared.ended.notify_waiters();
+        });
         drop(self.0.endpoint.env.spawn("wire-session", async move {
             let address = stream.peer();
-            if let Err(error) = place.shared.serve_one(stream, &entry).await {
+            if let Err(error) = shared.serve_one(stream, &entry).await {
                 let cause = std::error::Error::source(&error);
                 // Such as a probe of the port, or a peer that has stopped waiting for this node.
-                if entry.peer().is_none()
+                if entry.peer.lock().is_none()
                     && matches!(error, ConnectError::Ended | ConnectError::Io(_) | ConnectError::Silent)
                 {
                     tracing::debug!(peer = address, %error, cause, "connection ended during its handshake");
@@ -195,27 +184,25 @@ impl Server {
                     tracing::info!(peer = address, %error, cause, "peer connection ended");
                 }
             }
-            drop(place);
         }));
     }
 
     /// The peers connected now.
     pub fn peers(&self) -> Vec<PeerInfo> {
-        let sessions = self.0.sessions();
-        sessions.entries.values().filter_map(|entry| entry.peer().clone()).collect()
+        let sessions = self.0.sessions.lock();
+        sessions.entries.values().filter_map(|entry| entry.peer.lock().clone()).collect()
     }
 
     /// Connections now, those in their handshake included.
     pub fn connections(&self) -> usize {
-        self.0.sessions().entries.len()
+        self.0.sessions.lock().entries.len()
     }
 
     /// Cuts all connections of a node: it was removed, or is to begin anew. What it began runs to its end.
     pub fn cut(&self, node: NodeId) {
-        for entry in self.0.sessions().entries.values() {
-            if entry.peer().as_ref().is_some_and(|peer| peer.node == node) {
-                entry.cut.store(true, Ordering::Release);
-                entry.task.wake();
+        for entry in self.0.sessions.lock().entries.values() {
+            if entry.peer.lock().as_ref().is_some_and(|peer| peer.node == node) {
+                entry.cut();
             }
         }
     }
@@ -224,17 +211,19 @@ impl Server {
     /// connections are cut; requests that still run then are waited for all the same, unanswered. Returns when no
     /// connection is left.
     pub async fn stop(&self, limit: Duration) {
-        self.0.set_order(Order::Drain);
-        let env = &self.0.endpoint.env;
-        if env.timeout(limit, self.0.all_ended()).await.is_none() {
-            self.0.set_order(Order::Cut);
-            self.0.all_ended().await;
+        let shared = &self.0;
+        shared.is_stopping.store(true, Ordering::Release);
+        shared.stopping.notify_waiters();
+        shared.sessions.lock().entries.values().for_each(|entry| entry.task.wake());
+        if shared.endpoint.env.timeout(limit, shared.all_ended()).await.is_none() {
+            shared.sessions.lock().entries.values().for_each(|entry| entry.cut());
+            shared.all_ended().await;
         }
     }
 }
 
 /// Who a stranger has turned out to be.
-enum Shaken {
+enum Accepted {
     /// A node that speaks frames.
     Peer(Box<(Transport, Input, PeerInfo)>),
     /// A node that wants to reach another one.
@@ -245,59 +234,27 @@ enum Shaken {
     Site(crate::site::Channel),
 }
 
-/// A connection's place in the table; given back whatever happens to its task.
-struct Place {
-    shared: Arc<Shared>,
-    number: u64,
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        self.shared.sessions().entries.remove(&self.number);
-        self.shared.ended.notify_waiters();
-    }
-}
-
 impl Entry {
-    fn peer(&self) -> MutexGuard<'_, Option<PeerInfo>> {
-        self.peer.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Ends this connection now. What was begun still runs to its end, unanswered.
+    fn cut(&self) {
+        self.cut.store(true, Ordering::Release);
+        self.task.wake();
     }
 
-    fn link(&self) -> MutexGuard<'_, Option<(NodeId, u64, u64)>> {
-        self.link.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Somebody cut this connection alone.
     pub(crate) fn is_cut(&self) -> bool {
         self.cut.load(Ordering::Acquire)
     }
 }
 
 impl Shared {
-    fn sessions(&self) -> MutexGuard<'_, Sessions> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn order(&self) -> Order {
-        match self.order.load(Ordering::Acquire) {
-            0 => Order::Run,
-            1 => Order::Drain,
-            _ => Order::Cut,
-        }
-    }
-
-    fn set_order(&self, order: Order) {
-        self.order.fetch_max(order as u8, Ordering::AcqRel);
-        self.ordered.notify_waiters();
-        for entry in self.sessions().entries.values() {
-            entry.task.wake();
-        }
+    fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Acquire)
     }
 
     async fn all_ended(&self) {
         loop {
             let ended = self.ended.notified();
-            if self.sessions().entries.is_empty() {
+            if self.sessions.lock().entries.is_empty() {
                 return;
             }
             ended.await;
@@ -309,25 +266,25 @@ impl Shared {
         let address = stream.peer();
         let limit = self.endpoint.limits.connect_for.saturating_mul(5);
         stream.keep_alive(KEEP_ALIVE);
-        let shaken = self.shake(entry, stream, address);
-        let shaken = self.until_ordered(entry, self.endpoint.env.timeout(limit, shaken)).await;
-        let Some(shaken) = shaken else { return Ok(()) };
-        let (transport, input, peer) = match shaken.unwrap_or(Err(ConnectError::Silent))? {
-            Shaken::Peer(peer) => *peer,
-            Shaken::Tunnel(tunnel) => return self.relay(entry, *tunnel).await,
-            Shaken::Site(channel) => {
+        let accepted = self.handshake(entry, stream, address);
+        let accepted = self.unless_stopped(entry, self.endpoint.env.timeout(limit, accepted)).await;
+        let Some(accepted) = accepted else { return Ok(()) };
+        let (transport, input, peer) = match accepted.unwrap_or(Err(ConnectError::Silent))? {
+            Accepted::Peer(peer) => *peer,
+            Accepted::Tunnel(tunnel) => return self.relay(entry, *tunnel).await,
+            Accepted::Site(channel) => {
                 if let Some(sites) = &self.services.sites {
                     sites.serve(channel);
                 }
                 return Ok(());
             }
-            Shaken::Joiner(stream, address) => {
+            Accepted::Joiner(stream, address) => {
                 let joined = self.let_join(*stream, address);
-                return self.until_ordered(entry, joined).await.unwrap_or(Ok(()));
+                return self.unless_stopped(entry, joined).await.unwrap_or(Ok(()));
             }
         };
         tracing::info!(node = %peer.node, class = ?peer.class, address = peer.address, "peer connected");
-        *entry.peer() = Some(peer.clone());
+        *entry.peer.lock() = Some(peer.clone());
         // A removal since the handshake has cut nothing here yet: it finds connections by their peer.
         if !self.admits(peer.node) {
             return Err(ConnectError::Refused(Refusal::NotAdmitted));
@@ -348,16 +305,16 @@ impl Shared {
             Class::Control => env.on_control(),
         };
         let (shared, entry) = (Arc::clone(self), Arc::clone(entry));
-        let copy = async move { shared.until_ordered(&entry, tunnel.run(&shared.endpoint.env)).await };
+        let copy = async move { shared.unless_stopped(&entry, tunnel.run(&shared.endpoint.env)).await };
         env.run("wire-tunnel", copy).await.unwrap_or(Ok(())).map_err(ConnectError::Io)
     }
 
     /// Runs a handshake or a tunnel; `None`: the server stops, or a newer connection has taken this one's place.
-    async fn until_ordered<T>(&self, entry: &Entry, work: impl Future<Output = T>) -> Option<T> {
+    async fn unless_stopped<T>(&self, entry: &Entry, work: impl Future<Output = T>) -> Option<T> {
         let mut work = std::pin::pin!(work);
         poll_fn(|context| {
             entry.task.register(context.waker());
-            if self.order() > Order::Run || entry.is_cut() {
+            if self.is_stopping() || entry.is_cut() {
                 return std::task::Poll::Ready(None);
             }
             work.as_mut().poll(context).map(Some)
@@ -365,12 +322,12 @@ impl Shared {
         .await
     }
 
-    async fn shake(&self, entry: &Arc<Entry>, stream: Stream, address: String) -> Result<Shaken, ConnectError> {
+    async fn handshake(&self, entry: &Arc<Entry>, stream: Stream, address: String) -> Result<Accepted, ConnectError> {
         let sites = self.services.sites.as_deref();
         let (mut transport, certified) = match Transport::server(&self.endpoint, stream, sites).await? {
-            Arrival::Site(channel) => return Ok(Shaken::Site(channel)),
+            Arrival::Site(channel) => return Ok(Accepted::Site(channel)),
             Arrival::Peer(transport, certified) => (transport, certified),
-            Arrival::Joiner(stream) => return Ok(Shaken::Joiner(stream, address)),
+            Arrival::Joiner(stream) => return Ok(Accepted::Joiner(stream, address)),
         };
         let mut input = Input::new(self.endpoint.pool.clone(), Bounds::HANDSHAKE, transport.is_buffered());
         let is_retired = transport.validity() == Validity::PeerRetired;
@@ -378,7 +335,7 @@ impl Shared {
         let judged = match transport.receive_frame(&mut input).await {
             Ok(_) if is_retired => Err(Refusal::Retired),
             Ok(frame) if frame.header.kind == Kind::Hello => {
-                let mut hello = Hello::get(frame.meta).ok();
+                let mut hello = Reader::new(frame.meta).get::<Hello>().ok();
                 if let (TUNNEL, Some(hello), Some(connector)) = (frame.header.code, &mut hello, &self.services.tunnels)
                 {
                     // The client is judged as if it had come for this node.
@@ -388,7 +345,7 @@ impl Shared {
                 self.judge(entry, &hello, certified, address)
             }
             // A header that only another release could have sent: it can at least be told.
-            Err(ConnectError::Frame(FrameError::Layout(_))) => Err(Refusal::version()),
+            Err(ConnectError::Frame(FrameError::Layout(_))) => Err(Refusal::VERSION),
             Ok(_) | Err(ConnectError::Frame(FrameError::Header)) => Err(Refusal::Malformed),
             Err(error) => return Err(error),
         };
@@ -406,7 +363,7 @@ impl Shared {
             None => None,
         };
         let welcome = Welcome {
-            version: peer.version.number(),
+            version: VERSION,
             node: self.endpoint.node,
             instance: self.endpoint.instance,
             requests_max: limits.requests_max,
@@ -417,10 +374,10 @@ impl Shared {
         transport.send_all(&mut output).await.map_err(ConnectError::Io)?;
         if let Some(target) = target {
             target.keep_alive(KEEP_ALIVE);
-            return Ok(Shaken::Tunnel(Box::new(Tunnel::new(peer.class, [transport.into_stream(), target]))));
+            return Ok(Accepted::Tunnel(Box::new(Tunnel::new(peer.class, [transport.into_stream(), target]))));
         }
         input.set_bounds(Bounds::PEERS);
-        Ok(Shaken::Peer(Box::new((transport, input, peer))))
+        Ok(Accepted::Peer(Box::new((transport, input, peer))))
     }
 
     /// One request of a host that has no certificate yet.
@@ -447,45 +404,44 @@ impl Shared {
         address: String,
     ) -> Result<PeerInfo, Refusal> {
         let Some(hello) = hello else { return Err(Refusal::Malformed) };
-        let version = hello.judge(self.endpoint.cluster, self.endpoint.node, certified)?;
+        hello.judge(self.endpoint.cluster, self.endpoint.node, certified)?;
         if !self.admits(hello.node) {
             return Err(Refusal::NotAdmitted);
         }
         // Tunnels have their own bound, so that they cannot lock nodes out. Each takes two descriptors.
         let is_tunnel = |entry: &Entry| entry.is_tunnel.load(Ordering::Relaxed);
-        let is_alike = |other: &&Arc<Entry>| other.link().is_some() && is_tunnel(other) == is_tunnel(entry);
-        let count = self.sessions().entries.values().filter(is_alike).count();
+        let is_alike = |other: &&Arc<Entry>| other.link.lock().is_some() && is_tunnel(other) == is_tunnel(entry);
+        let count = self.sessions.lock().entries.values().filter(is_alike).count();
         if count >= self.endpoint.limits.connections_max / if is_tunnel(entry) { 2 } else { 1 } {
             descriptors::PEERS.record("too many connections from nodes");
             return Err(Refusal::Busy);
         }
-        *entry.link() = Some((hello.node, hello.instance, hello.link));
-        Ok(PeerInfo { node: hello.node, instance: hello.instance, class: hello.class, version, address })
+        *entry.link.lock() = Some((hello.node, hello.instance, hello.link));
+        Ok(PeerInfo { node: hello.node, instance: hello.instance, class: hello.class, address })
     }
 
     /// Cuts older connections of the same link and waits until they begin nothing more: a request that was given up
     /// with its connection, and is still on its way there, cannot begin after one that was sent over this connection.
     async fn replace_older(&self, entry: &Arc<Entry>) {
-        let link = *entry.link();
+        let link = *entry.link.lock();
         loop {
             let ended = self.ended.notified();
             let is_older = |other: &&Arc<Entry>| {
-                other.number < entry.number && *other.link() == link && !other.quiet.load(Ordering::Acquire)
+                other.number < entry.number && *other.link.lock() == link && !other.quiet.load(Ordering::Acquire)
             };
-            let older: Vec<Arc<Entry>> = self.sessions().entries.values().filter(is_older).cloned().collect();
+            let older: Vec<Arc<Entry>> = self.sessions.lock().entries.values().filter(is_older).cloned().collect();
             if older.is_empty() {
                 return;
             }
             for other in older {
-                other.cut.store(true, Ordering::Release);
-                other.task.wake();
+                other.cut();
             }
             ended.await;
         }
     }
 
     /// A connection begins nothing more.
-    pub(crate) fn is_quiet(&self, entry: &Entry) {
+    pub(crate) fn set_quiet(&self, entry: &Entry) {
         entry.quiet.store(true, Ordering::Release);
         self.ended.notify_waiters();
     }
@@ -496,7 +452,7 @@ impl Shared {
         output.push(&Header::of(Kind::Refusal), Payload::None, |out| refusal.put(out));
         let reported = async {
             transport.send_all(&mut output).await?;
-            poll_fn(|context| transport.poll_shutdown(context)).await?;
+            transport.shut_down(&self.endpoint.env).await;
             // Until it has hung up: bytes of its that were not read would make the system throw the refusal away.
             let mut waste = Input::new(self.endpoint.pool.clone(), Bounds::HANDSHAKE, false);
             while transport.receive(&mut waste).await? > 0 {

@@ -1,13 +1,11 @@
 //! What can be reached through a server: the node itself, and services that consensus and membership register.
 
-use crate::codec::WireVersion;
 use crate::handshake::Class;
 use crate::join::JoinService;
 use crate::node::NodeApi;
 use crate::site::SiteService;
 use crate::transport::Connect;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
@@ -39,8 +37,6 @@ pub struct PeerInfo {
     pub instance: u64,
     /// What the connection is for.
     pub class: Class,
-    /// Version that both speak here.
-    pub version: WireVersion,
     /// Where it comes from, for logs.
     pub address: String,
 }
@@ -76,7 +72,7 @@ pub trait Service: Send + Sync + 'static {
     fn message(&self, from: &PeerInfo, operation: u16, body: &[u8]);
 }
 
-/// Supplies a message that precedes all requests on a connection, and judges those of peers. Older releases ignore it.
+/// Supplies a message that precedes all requests on a connection, and judges those of peers.
 pub trait Greeter: Send + Sync + 'static {
     /// When it changes, the greeting is sent again before any later request. Called for every batch of requests.
     fn revision(&self) -> u64;
@@ -100,12 +96,6 @@ pub struct Services {
     pub(crate) join: Option<Arc<dyn JoinService>>,
     pub(crate) sites: Option<Arc<dyn SiteService>>,
     pub(crate) tunnels: Option<Connectors>,
-}
-
-impl fmt::Debug for Services {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Services(node: {}, others: {:?})", self.node.is_some(), self.others.keys())
-    }
 }
 
 impl Services {

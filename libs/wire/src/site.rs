@@ -2,19 +2,16 @@
 //!
 //! TLS proves that each end has a raw public key (RFC 7250). Whether that key is trusted is the caller's decision.
 
-use crate::identity::provider_and_clock;
+use crate::identity::{client_builder, provider, server_config, sha256};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
+use rustls::crypto::verify_tls13_signature_with_raw_key;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::server::AlwaysResolvesServerRawPublicKeys;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage};
 use rustls::sign::CertifiedKey;
-use rustls::{
-    ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, Error as TlsError, ServerConfig,
-    SignatureScheme,
-};
+use rustls::{CommonState, DigitallySignedStruct, DistinguishedName, Error as TlsError, ServerConfig, SignatureScheme};
 use std::io;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -56,11 +53,7 @@ impl Channel {
 
 fn peer_of(connection: &CommonState) -> io::Result<Fingerprint> {
     let key = connection.peer_certificates().and_then(<[_]>::first);
-    key.map(|key| fingerprint(key)).ok_or_else(|| io::Error::other("the peer has shown no key"))
-}
-
-fn fingerprint(key: &[u8]) -> Fingerprint {
-    ring::digest::digest(&ring::digest::SHA256, key).as_ref().try_into().expect("SHA-256 has 32 bytes")
+    key.map(|key| sha256(key)).ok_or_else(|| io::Error::other("the peer has shown no key"))
 }
 
 /// The key with which a cluster identifies itself.
@@ -78,7 +71,7 @@ impl SiteKey {
 
     /// What peers know it by.
     pub fn fingerprint(&self) -> Fingerprint {
-        fingerprint(&self.0.cert[0])
+        sha256(&self.0.cert[0])
     }
 
     /// Runs the client's handshake.
@@ -86,13 +79,9 @@ impl SiteKey {
     /// # Errors
     /// The connection fails, or the server does not speak this protocol.
     pub async fn connect(&self, env: &Env, stream: Stream) -> io::Result<Channel> {
-        let (provider, clock) = provider_and_clock(env);
-        let verifier = Arc::new(AnyKey(provider.signature_verification_algorithms));
-        let mut config = ClientConfig::builder_with_details(provider, clock)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(io::Error::other)?
+        let mut config = client_builder(env)
             .dangerous()
-            .with_custom_certificate_verifier(verifier)
+            .with_custom_certificate_verifier(Arc::new(AnyKey))
             .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(Arc::clone(&self.0))));
         (config.alpn_protocols, config.resumption) = (vec![SITE_ALPN.to_vec()], Resumption::disabled());
         let name = ServerName::try_from("site.xsan.internal").expect("a DNS name");
@@ -105,26 +94,20 @@ impl SiteKey {
     /// # Errors
     /// The connection fails, or the client does not speak this protocol.
     pub async fn accept(&self, env: &Env, stream: Stream) -> io::Result<Channel> {
-        Channel::accepted(TlsAcceptor::from(self.server_config(env)?).accept(stream).await?)
+        Channel::accepted(TlsAcceptor::from(self.server_config(env)).accept(stream).await?)
     }
 
-    pub(crate) fn server_config(&self, env: &Env) -> io::Result<Arc<ServerConfig>> {
-        let (provider, clock) = provider_and_clock(env);
-        let verifier = Arc::new(AnyKey(provider.signature_verification_algorithms));
-        let mut config = ServerConfig::builder_with_details(provider, clock)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(io::Error::other)?
-            .with_client_cert_verifier(verifier)
-            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&self.0))));
-        (config.alpn_protocols, config.send_tls13_tickets) = (vec![SITE_ALPN.to_vec()], 0);
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        Ok(Arc::new(config))
+    pub(crate) fn server_config(&self, env: &Env) -> Arc<ServerConfig> {
+        let mut config =
+            server_config(env, Arc::new(AnyKey), AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&self.0)));
+        config.alpn_protocols = vec![SITE_ALPN.to_vec()];
+        Arc::new(config)
     }
 }
 
 /// Accepts any key, and verifies that it has signed the handshake.
 #[derive(Debug)]
-struct AnyKey(WebPkiSupportedAlgorithms);
+struct AnyKey;
 
 /// The methods that the verifiers of both ends share.
 macro_rules! verify_signatures {
@@ -145,11 +128,11 @@ macro_rules! verify_signatures {
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, TlsError> {
             let key = SubjectPublicKeyInfoDer::from(key.as_ref());
-            verify_tls13_signature_with_raw_key(message, &key, signature, &self.0)
+            verify_tls13_signature_with_raw_key(message, &key, signature, &provider().signature_verification_algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.0.supported_schemes()
+            provider().signature_verification_algorithms.supported_schemes()
         }
 
         fn requires_raw_public_keys(&self) -> bool {

@@ -3,20 +3,21 @@
 use crate::config::Endpoint;
 use crate::error::ConnectError;
 use crate::frame::{Frame, Input, Output, PayloadCheck};
-use crate::identity::{Credentials, IdentityError, Validity};
+use crate::identity::{Credentials, IdentityError, Validity, server_name};
 use crate::join::JOIN_ALPN;
-use crate::site::{Channel, SITE_ALPN, SiteService};
+use crate::site::{Channel, Duplex, SITE_ALPN, SiteService};
 use rustls::server::Acceptor;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 use xsan_env::coalesce::Coalescer;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{BufMut, BufPool, Stream};
+use xsan_env::{BufMut, BufPool, Env, Stream};
 use xsan_types::NodeId;
 
 /// Makes connections to one peer. Closures do, too.
@@ -42,6 +43,9 @@ const AHEAD_BYTES: usize = 256 << 10;
 /// Bytes that a connection moves in each direction before other tasks run: 0.1 to 0.2 ms with TLS. A fast peer would otherwise
 /// occupy the worker for a whole shard. A payload of 256 KiB fits together with its head.
 const TURN_BYTES: usize = 260 << 10;
+
+/// How long the end of a stream may take to be sent.
+const SHUTDOWN_FOR: Duration = Duration::from_secs(1);
 
 /// A stream as the frames see it.
 pub(crate) struct Transport {
@@ -93,6 +97,15 @@ enum Pipe {
     Tls(Box<TlsStream<ReadAhead>>),
 }
 
+impl Pipe {
+    fn io(&mut self) -> Pin<&mut dyn Duplex> {
+        Pin::new(match self {
+            Self::Plain(stream) => stream,
+            Self::Tls(stream) => &mut **stream,
+        })
+    }
+}
+
 /// Who has come.
 pub(crate) enum Arrival {
     /// One that speaks frames, with the node that its certificate names.
@@ -107,7 +120,7 @@ impl Transport {
     /// The client's side: TLS if the endpoint has it. The server must be `target`.
     pub(crate) async fn client(endpoint: &Endpoint, stream: Stream, target: NodeId) -> Result<Self, ConnectError> {
         let Some(tls) = &endpoint.tls else { return Ok(Self::new(Pipe::Plain(stream))) };
-        let name = tls.name_of(target).ok_or_else(|| ConnectError::Tls(io::ErrorKind::InvalidInput.into()))?;
+        let name = server_name(tls.cluster, target);
         let configs = tls.configs();
         let connector = TlsConnector::from(Arc::clone(&configs.client));
         let stream = connector.connect(name, ReadAhead::new(stream, endpoint)).await.map_err(handshake_error)?;
@@ -132,8 +145,7 @@ impl Transport {
         let asks_for = |wanted| start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == wanted));
         let joins = asks_for(JOIN_ALPN);
         if let Some(key) = sites.filter(|_| asks_for(SITE_ALPN)).and_then(SiteService::key) {
-            let config = key.server_config(&endpoint.env).map_err(ConnectError::Tls)?;
-            let stream = start.into_stream(config).await.map_err(handshake_error)?;
+            let stream = start.into_stream(key.server_config(&endpoint.env)).await.map_err(handshake_error)?;
             return Channel::accepted(stream).map(Arrival::Site).map_err(ConnectError::Tls);
         }
         let configs = tls.configs();
@@ -228,7 +240,7 @@ impl Transport {
             }
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
             let count = output.slices(&mut slices, self.turn.send_bytes);
-            match self.poll_write_slices(context, &slices[..count])? {
+            match self.pipe.io().poll_write_vectored(context, &slices[..count])? {
                 Poll::Pending => return Ok(progress),
                 Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(sent) => {
@@ -239,24 +251,10 @@ impl Transport {
             }
         }
         self.coalescer.reset();
-        if self.unflushed && self.poll_flush_all(context)?.is_ready() {
+        if self.unflushed && self.pipe.io().poll_flush(context)?.is_ready() {
             self.unflushed = false;
         }
         Ok(progress)
-    }
-
-    fn poll_write_slices(&mut self, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        match &mut self.pipe {
-            Pipe::Plain(stream) => Pin::new(stream).poll_write_vectored(context, slices),
-            Pipe::Tls(stream) => Pin::new(&mut **stream).poll_write_vectored(context, slices),
-        }
-    }
-
-    fn poll_flush_all(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.pipe {
-            Pipe::Plain(stream) => Pin::new(stream).poll_flush(context),
-            Pipe::Tls(stream) => Pin::new(&mut **stream).poll_flush(context),
-        }
     }
 
     /// Reads once into `input`: bytes read, 0 at the end.
@@ -265,10 +263,7 @@ impl Transport {
             return Poll::Pending;
         }
         let mut room = ReadBuf::new(input.room());
-        let read = match &mut self.pipe {
-            Pipe::Plain(stream) => Pin::new(stream).poll_read(context, &mut room),
-            Pipe::Tls(stream) => Pin::new(&mut **stream).poll_read(context, &mut room),
-        };
+        let read = self.pipe.io().poll_read(context, &mut room);
         self.turn.is_drained = read.is_pending();
         ready!(read)?;
         let count = room.filled().len();
@@ -306,12 +301,9 @@ impl Transport {
         input.next_frame()?.ok_or(ConnectError::Ended)
     }
 
-    /// Says goodbye to the stream; a peer that does not take it is gone anyway.
-    pub(crate) fn poll_shutdown(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.pipe {
-            Pipe::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Pipe::Tls(stream) => Pin::new(&mut **stream).poll_shutdown(context),
-        }
+    /// Ends the stream in order. A peer that does not take that in time is gone anyway.
+    pub(crate) async fn shut_down(&mut self, env: &Env) {
+        env.timeout(SHUTDOWN_FOR, self.pipe.io().shutdown()).await;
     }
 }
 

@@ -1,13 +1,13 @@
 //! The client's side of a connection at work. Owner: the link's task.
 
+use super::Shared;
 use super::outbox::{Moved, Waiting, Window};
-use super::{Shared, State};
-use crate::codec::{Reader, WireVersion};
+use crate::codec::{Reader, decode};
 use crate::error::{CallError, ConnectError};
 use crate::frame::{Frame, FrameError, Header, Input, Kind, Output};
 use crate::handshake::{Class, Welcome};
 use crate::identity::Validity;
-use crate::message::{NodeAnswer, get_error};
+use crate::message::NodeAnswer;
 use crate::node::NodeError;
 use crate::payload::Payload;
 use crate::service::{ServiceId, Status};
@@ -16,12 +16,9 @@ use crate::transport::Transport;
 use std::future::poll_fn;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
-use std::time::Duration;
-use xsan_env::{BufPool, Moment};
+use xsan_env::Moment;
 use xsan_types::NodeId;
 
-/// How long the goodbye of a closed link may take.
-const GOODBYE_FOR: Duration = Duration::from_secs(1);
 /// A busy connection on a former route holds back new requests in one of this many periods.
 const DRAIN_ONE_IN: u128 = 8;
 
@@ -33,7 +30,6 @@ pub(super) async fn run(
     welcome: &Welcome,
     relay: Option<NodeId>,
 ) -> Option<ConnectError> {
-    let version = WireVersion::from_number(welcome.version).unwrap_or(WireVersion::OLDEST);
     let check = transport.payload_check();
     input.set_check(check);
     let mut connection = Connection {
@@ -41,7 +37,6 @@ pub(super) async fn run(
         transport,
         input,
         output: Output::new(check),
-        version,
         window: Window { requests: welcome.requests_max.max(1), bytes: welcome.bytes_max },
         leaving: false,
         reconnect_by: None,
@@ -57,9 +52,7 @@ pub(super) async fn run(
     };
     let end = poll_fn(|context| connection.poll_run(context)).await;
     if matches!(end, Ok(())) {
-        let goodbye = poll_fn(|context| connection.transport.poll_shutdown(context));
-        // A server that does not take it is gone anyway.
-        let _: Option<std::io::Result<()>> = shared.endpoint.env.timeout(GOODBYE_FOR, goodbye).await;
+        connection.transport.shut_down(&shared.endpoint.env).await;
     } else {
         // Its requests fail now, so they must not be delivered when the network returns.
         connection.transport.stream_mut().discard_on_close();
@@ -81,7 +74,6 @@ struct Connection<'a> {
     transport: Transport,
     input: Input,
     output: Output,
-    version: WireVersion,
     window: Window,
     /// The server said goodbye, or a certificate was rotated: nothing new is sent here.
     leaving: bool,
@@ -115,7 +107,7 @@ impl Connection<'_> {
             let is_overdue = self.follow_rotation();
             let drains = self.follow_route();
             let (moved, unanswered) = {
-                let mut state = self.shared.state();
+                let mut state = self.shared.state.lock();
                 let can_move = self.rerouted_at.is_some() && state.outbox.unanswered() == 0 && self.output.is_empty();
                 if state.closed || can_move {
                     return Poll::Ready(Ok(()));
@@ -220,7 +212,7 @@ impl Connection<'_> {
             }
             while let Some(frame) = self.input.next_frame()? {
                 match frame.header.kind {
-                    Kind::Answer => answer(self.shared, frame, self.version)?,
+                    Kind::Answer => answer(self.shared, frame)?,
                     Kind::Pong => {}
                     Kind::Goodbye => self.leaving = true,
                     _ => return Err(FrameError::Unexpected.into()),
@@ -234,7 +226,7 @@ impl Connection<'_> {
     fn look(&mut self, context: &mut Context<'_>) -> Result<bool, ConnectError> {
         let env = &self.shared.endpoint.env;
         let (unanswered, earliest) = {
-            let state = self.shared.state();
+            let state = self.shared.state.lock();
             (state.outbox.unanswered(), state.outbox.earliest())
         };
         // A route that was left for a relay has probably failed, and guests may wait for the seals on it.
@@ -258,16 +250,13 @@ impl Connection<'_> {
         }
         self.idle = !listens;
         let look_at = self.silence.as_ref().map(|silence| silence.look_at);
-        let due = match (look_at, earliest) {
-            (Some(look_at), Some(earliest)) => Some(look_at.min(earliest)),
-            (some, None) | (None, some) => some,
-        };
+        let due = look_at.into_iter().chain(earliest).min();
         if !self.timer.poll(context, due) {
             return Ok(false);
         }
         let now = env.now();
         let expired = {
-            let outbox = &mut self.shared.state().outbox;
+            let outbox = &mut self.shared.state.lock().outbox;
             outbox.note_unsent(self.output.bytes());
             if let Some(id) = self.arriving.take() {
                 outbox.note_arriving(id);
@@ -297,9 +286,9 @@ impl Connection<'_> {
 }
 
 /// Hands an answer to who waits.
-fn answer(shared: &Shared, frame: Frame<'_>, version: WireVersion) -> Result<(), ConnectError> {
+fn answer(shared: &Shared, frame: Frame<'_>) -> Result<(), ConnectError> {
     let waiting = {
-        let mut state: std::sync::MutexGuard<'_, State> = shared.state();
+        let mut state = shared.state.lock();
         state.failures = 0;
         state.outbox.answered(frame.header.id).map_err(|()| FrameError::Unexpected)?
     };
@@ -308,7 +297,12 @@ fn answer(shared: &Shared, frame: Frame<'_>, version: WireVersion) -> Result<(),
         // Too late: its caller was told otherwise, and nothing must follow from it any more.
         None => {}
         Some(Waiting::Node { operation, sender }) => {
-            let outcome = node_outcome(status, operation, frame, version, &shared.endpoint.pool)?;
+            let outcome = match status {
+                Status::Done => Ok(NodeAnswer::get(operation, Reader::new(frame.meta), frame.payload)?),
+                Status::Failed => Err(decode(frame.meta)?),
+                Status::NotOffered | Status::Unavailable => Err(NodeError::Unavailable),
+                Status::Malformed | Status::TooLarge => Err(NodeError::Invalid),
+            };
             // The caller may have gone.
             drop(sender.send(outcome));
         }
@@ -324,20 +318,4 @@ fn answer(shared: &Shared, frame: Frame<'_>, version: WireVersion) -> Result<(),
         }
     }
     Ok(())
-}
-
-fn node_outcome(
-    status: Status,
-    operation: u16,
-    frame: Frame<'_>,
-    version: WireVersion,
-    pool: &BufPool,
-) -> Result<Result<NodeAnswer, NodeError>, ConnectError> {
-    let input = Reader::new(frame.meta, version);
-    Ok(match status {
-        Status::Done => Ok(NodeAnswer::get(operation, input, frame.payload, pool)?),
-        Status::Failed => Err(get_error(input)?),
-        Status::NotOffered | Status::Unavailable => Err(NodeError::Unavailable),
-        Status::Malformed | Status::TooLarge => Err(NodeError::Invalid),
-    })
 }

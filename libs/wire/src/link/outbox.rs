@@ -458,7 +458,7 @@ impl Outbox {
 
     /// Forgets everything; the caller drops those who waited.
     #[must_use]
-    pub(crate) fn fail_all(&mut self) -> Failed {
+    pub(crate) fn fail_all(&mut self) -> Vec<Waiting> {
         let mut failed = self.fail_sent();
         let parked = std::mem::take(&mut self.flows).into_values().flat_map(|flow| flow.parked).map(|it| it.frame);
         let cost = self.queue.drain(..).chain(parked).map(|queued| queued.cost).sum();
@@ -466,26 +466,16 @@ impl Outbox {
         self.tidy_heads();
         self.free.clear();
         (self.parked, self.large_bytes, self.earliest, self.progress) = (0, 0, None, None);
-        failed.slots.extend(std::mem::take(&mut self.slots));
+        failed.extend(std::mem::take(&mut self.slots).into_iter().filter_map(|slot| slot.waiting));
         failed
     }
 
     /// Forgets what was sent; what waits for its turn stays.
     #[must_use]
-    pub(crate) fn fail_sent(&mut self) -> Failed {
-        let mut failed = Vec::new();
-        for index in 0..self.slots.len() {
-            if self.slots[index].sent {
-                failed.push(self.give_back(u32::try_from(index).unwrap_or(u32::MAX)));
-            }
-        }
-        Failed { slots: failed }
+    pub(crate) fn fail_sent(&mut self) -> Vec<Waiting> {
+        let sent = (0..).zip(&self.slots).filter_map(|(index, slot)| slot.sent.then_some(index));
+        Vec::from_iter(sent).into_iter().filter_map(|index| self.give_back(index).waiting).collect()
     }
-}
-
-/// Requests that get no answer; dropping them tells their callers.
-pub(crate) struct Failed {
-    slots: Vec<Slot>,
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The window that the lanes to one peer borrow from when their own part is in use (docs/design/hosts.md#windows).
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
+use xsan_env::Mutex;
 use xsan_types::DeviceId;
 
 /// How many bytes a lane may have unanswered.
@@ -35,14 +35,10 @@ struct Borrowed {
 }
 
 impl SharedWindow {
-    fn lock(&self) -> MutexGuard<'_, Borrowed> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Borrows `bytes` of a window of `limit`, or has `lane` woken when some are released. A device gets no more than is
     /// unused, so one that stalls leaves half of that to the others.
     pub(crate) fn borrow(&self, device: Option<DeviceId>, bytes: u64, limit: u64, lane: &Waker) -> bool {
-        let Borrowed { bytes: total, by_device, waiting } = &mut *self.lock();
+        let Borrowed { bytes: total, by_device, waiting } = &mut *self.0.lock();
         let held = by_device.entry(device).or_default();
         let fits = *held + bytes <= limit.saturating_sub(*total);
         if fits {
@@ -55,7 +51,7 @@ impl SharedWindow {
     }
 
     pub(crate) fn release(&self, device: Option<DeviceId>, bytes: u64) {
-        let mut borrowed = self.lock();
+        let mut borrowed = self.0.lock();
         borrowed.bytes -= bytes;
         borrowed.by_device.entry(device).and_modify(|held| *held -= bytes);
         let waiting = std::mem::take(&mut borrowed.waiting);

@@ -1,142 +1,119 @@
 //! What a node answers.
 
-use super::operation;
-use crate::codec::{Field, Malformed, Reader, Writer, structures};
-use crate::node::{CreatedMember, DeviceStatus, NodeError, ShardInfo};
+use super::part::Part;
+use crate::codec::{Field, Malformed, Reader};
+use crate::node::{CreatedMember, DeviceStatus, NodeError, NodeResult, ShardInfo};
 use crate::payload::Payload;
-use xsan_env::{Buf, BufPool};
-use xsan_types::{Appended, ClosedMember, DeviceId, Incarnation, ShardId};
+use std::task::{Context, Poll};
+use xsan_env::Buf;
+use xsan_types::{Appended, ClosedMember};
 
-/// What a call of `NodeApi` answers when it succeeds.
-#[derive(Clone, Debug)]
-pub enum NodeAnswer {
-    /// Done; nothing to tell.
-    Done,
-    /// Of `devices`.
+/// A type that calls return.
+pub trait Answer: Sized + Send + 'static {
+    /// The variant for this type.
+    fn wrap(self) -> NodeAnswer;
+    /// The inverse of `wrap`; `None` for an answer of another type.
+    fn pick(answer: NodeAnswer) -> Option<Self>;
+    /// The variant for a future of this type.
+    fn wrap_pending(call: NodeResult<Self>) -> PendingAnswer;
+    /// The inverse of `wrap_pending`.
+    ///
+    /// # Panics
+    /// The call returns another type.
+    fn pick_pending(call: PendingAnswer) -> NodeResult<Self>;
+}
+
+macro_rules! answers {
+    ($($variant:ident($type:ty),)*) => {
+        /// What a call returns when it succeeds.
+        #[allow(missing_docs, reason = "one variant for each type")]
+        #[derive(Clone, Debug)]
+        pub enum NodeAnswer { $($variant($type),)* }
+
+        /// The node's own future, without another box around it.
+        #[allow(missing_docs, reason = "one variant for each type")]
+        pub enum PendingAnswer { $($variant(NodeResult<$type>),)* }
+
+        impl NodeAnswer {
+            /// Takes the bulk bytes out; what is left is what [`NodeAnswer::put`] writes.
+            #[must_use]
+            pub fn take_payload(&mut self) -> Payload {
+                let mut payload = Payload::None;
+                match self { $(Self::$variant(answer) => answer.move_bulk(&mut payload),)* }
+                payload
+            }
+
+            /// Writes the fixed part.
+            pub fn put(&self, out: &mut Vec<u8>) {
+                match self { $(Self::$variant(answer) => answer.encode(None, out),)* }
+            }
+        }
+
+        impl PendingAnswer {
+            pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<NodeAnswer, NodeError>> {
+                match self { $(Self::$variant(call) => call.as_mut().poll(context).map_ok(NodeAnswer::$variant),)* }
+            }
+        }
+
+        $(impl Answer for $type {
+            fn wrap(self) -> NodeAnswer {
+                NodeAnswer::$variant(self)
+            }
+            fn pick(answer: NodeAnswer) -> Option<Self> {
+                if let NodeAnswer::$variant(answer) = answer { Some(answer) } else { None }
+            }
+            fn wrap_pending(call: NodeResult<Self>) -> PendingAnswer {
+                PendingAnswer::$variant(call)
+            }
+            fn pick_pending(call: PendingAnswer) -> NodeResult<Self> {
+                if let PendingAnswer::$variant(call) = call { call } else { panic!("the call returns another type") }
+            }
+        })*
+    };
+}
+
+answers! {
+    Done(()),
     Devices(Vec<DeviceStatus>),
-    /// Of `create_member`.
     Created(CreatedMember),
-    /// Of the appends: the contiguous length.
     Length(u64),
-    /// Of `close`.
     Closed(Vec<ClosedMember>),
-    /// Of the reads.
     Bytes(Buf),
-    /// Of `shard_info`.
     Shard(ShardInfo),
-    /// Of `list_shards`.
     Shards(Vec<ShardInfo>),
-    /// Of the appends that may flush.
     Appended(Appended),
 }
 
-structures! {
-    Appended { length: u64, is_flushed: bool }
-    CreatedMember { incarnation: Incarnation, sector: u32 }
-    ShardInfo { shard: ShardId, bytes: u64, hash: [u8; 32], open: bool }
-    DeviceStatus {
-        device: DeviceId,
-        incarnation: Incarnation,
-        capacity: u64,
-        used: u64,
-        sector: u32,
-        shards: u64,
-        members: u64,
-        failed: bool,
-    }
-}
+/// Its number, then what it carries.
+impl Field for NodeError {
+    const BYTES_MIN: usize = 1;
 
-impl NodeAnswer {
-    /// Takes the bulk bytes out; what is left is what [`NodeAnswer::put`] writes.
-    #[must_use]
-    pub fn take_payload(&mut self) -> Payload {
-        match self {
-            Self::Bytes(bytes) => std::mem::take(bytes).into(),
-            _ => Payload::None,
+    fn put(&self, out: &mut Vec<u8>) {
+        match *self {
+            Self::Unavailable => out.push(1),
+            Self::Closed => out.push(2),
+            Self::NotLive { current } => (3_u8, current).put(out),
+            Self::NotFound => out.push(4),
+            Self::NoSpace => out.push(5),
+            Self::StaleEpoch { current } => (6_u8, current).put(out),
+            Self::Corrupt => out.push(7),
+            Self::DeviceFailed => out.push(8),
+            Self::Invalid => out.push(9),
         }
     }
 
-    /// Writes the fixed part.
-    pub fn put(&self, out: &mut Writer<'_>) {
-        match self {
-            Self::Done | Self::Bytes(_) => {}
-            Self::Devices(devices) => out.put(devices),
-            Self::Created(created) => out.put(created),
-            Self::Length(length) => out.put(length),
-            Self::Appended(appended) => out.put(appended),
-            Self::Closed(members) => out.put(members),
-            Self::Shard(info) => out.put(info),
-            Self::Shards(infos) => out.put(infos),
-        }
+    fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(match input.get::<u8>()? {
+            1 => Self::Unavailable,
+            2 => Self::Closed,
+            3 => Self::NotLive { current: input.get()? },
+            4 => Self::NotFound,
+            5 => Self::NoSpace,
+            6 => Self::StaleEpoch { current: input.get()? },
+            7 => Self::Corrupt,
+            8 => Self::DeviceFailed,
+            9 => Self::Invalid,
+            _ => return Err(input.malformed("unknown error")),
+        })
     }
-
-    /// Reads the answer to `operation`.
-    ///
-    /// # Errors
-    /// [`Malformed`]: not what an answer to that call is.
-    pub fn get(operation: u16, mut input: Reader<'_>, payload: Payload, pool: &BufPool) -> Result<Self, Malformed> {
-        let is_read = matches!(operation, operation::READ_REPLICA | operation::READ_SHARD | operation::READ_SHARD_WITH);
-        if !is_read && payload.bytes() > 0 {
-            return Err(input.malformed("unexpected payload in a response"));
-        }
-        let answer = match operation {
-            operation::DEVICES => Self::Devices(input.get()?),
-            operation::CREATE_MEMBER => Self::Created(input.get()?),
-            operation::APPEND
-            | operation::APPEND_RESERVE
-            | operation::APPEND_SHARD
-            | operation::APPEND_SHARD_RESERVE => Self::Length(input.get()?),
-            operation::APPEND_WITH | operation::APPEND_SHARD_WITH => Self::Appended(input.get()?),
-            operation::CLOSE => Self::Closed(input.get()?),
-            operation::READ_REPLICA | operation::READ_SHARD | operation::READ_SHARD_WITH => {
-                Self::Bytes(payload.into_one(pool))
-            }
-            operation::SHARD_INFO => Self::Shard(input.get()?),
-            operation::LIST_SHARDS => Self::Shards(input.get()?),
-            _ => Self::Done,
-        };
-        input.finish()?;
-        Ok(answer)
-    }
-}
-
-/// Writes an error of a node: its number, then what it carries.
-pub fn put_error(error: &NodeError, out: &mut Writer<'_>) {
-    let (number, detail): (u8, Option<u64>) = match error {
-        // (Who has the call does not say that it has not.)
-        NodeError::Unavailable => (1, None),
-        NodeError::Closed => (2, None),
-        NodeError::NotLive { current } => (3, Some(current.0)),
-        NodeError::NotFound => (4, None),
-        NodeError::NoSpace => (5, None),
-        NodeError::StaleEpoch { current } => (6, Some(current.0)),
-        NodeError::Corrupt => (7, None),
-        NodeError::DeviceFailed => (8, None),
-        NodeError::Invalid => (9, None),
-    };
-    out.put(&number);
-    if let Some(detail) = detail {
-        out.put(&detail);
-    }
-}
-
-/// Reads an error of a node.
-///
-/// # Errors
-/// [`Malformed`]: no error that this version has.
-pub fn get_error(mut input: Reader<'_>) -> Result<NodeError, Malformed> {
-    let error = match input.get::<u8>()? {
-        1 => NodeError::Unavailable,
-        2 => NodeError::Closed,
-        3 => NodeError::NotLive { current: Field::get(&mut input)? },
-        4 => NodeError::NotFound,
-        5 => NodeError::NoSpace,
-        6 => NodeError::StaleEpoch { current: Field::get(&mut input)? },
-        7 => NodeError::Corrupt,
-        8 => NodeError::DeviceFailed,
-        9 => NodeError::Invalid,
-        _ => return Err(input.malformed("unknown error")),
-    };
-    input.finish()?;
-    Ok(error)
 }

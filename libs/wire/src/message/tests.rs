@@ -1,11 +1,11 @@
 use super::*;
-use crate::codec::{Field, Reader, WireVersion, Writer};
+use crate::codec::{Field, Reader, decode};
 use crate::node::{
     AppendMode, CreateMember, CreatedMember, DeviceStatus, NodeError, Priority, PutShard, Room, ShardInfo,
 };
 use crate::payload::Payload;
 use proptest::prelude::*;
-use xsan_env::{Buf, BufPool};
+use xsan_env::Buf;
 use xsan_types::{
     Appended, ClosedMember, Crc32c, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, MemberState,
     OpenReplica, PgId, PoolId, Random, RegisterView, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
@@ -95,13 +95,15 @@ impl Dice {
     fn requests(&mut self) -> Vec<NodeRequest> {
         use NodeRequest as Ask;
         vec![
-            Ask::Devices,
-            Ask::CreateMember(CreateMember {
-                device: self.device(),
-                volume: VolumeId(self.word()),
-                set: self.set(),
-                manifest: self.list(Self::sealed),
-            }),
+            Ask::Devices {},
+            Ask::CreateMember {
+                request: CreateMember {
+                    device: self.device(),
+                    volume: VolumeId(self.word()),
+                    set: self.set(),
+                    manifest: self.list(Self::sealed),
+                },
+            },
             Ask::Append {
                 member: self.member(),
                 segment: self.segment(),
@@ -124,14 +126,16 @@ impl Dice {
                 data: vec![self.buf()],
                 mode: AppendMode { room: self.room(), flush: false },
             },
-            Ask::Flush(FlushRequest {
-                device: self.device(),
-                incarnation: Incarnation(self.word()),
-                member: self.maybe(Self::member),
-                replicas: self.list(|dice| (dice.segment(), dice.word())),
-                shards: self.list(|dice| (dice.shard(), dice.word())),
-            }),
-            Ask::Confirm(self.member()),
+            Ask::Flush {
+                request: FlushRequest {
+                    device: self.device(),
+                    incarnation: Incarnation(self.word()),
+                    member: self.maybe(Self::member),
+                    replicas: self.list(|dice| (dice.segment(), dice.word())),
+                    shards: self.list(|dice| (dice.shard(), dice.word())),
+                },
+            },
+            Ask::Confirm { member: self.member() },
             Ask::Close { device: self.device(), volume: VolumeId(self.word()), generation: Generation(self.word()) },
             Ask::ReadReplica {
                 device: self.device(),
@@ -143,23 +147,16 @@ impl Dice {
             },
             Ask::Sealed { member: self.member(), segment: self.sealed() },
             Ask::TrimManifest { member: self.member(), border: self.word(), undecided: self.list(Self::word) },
-            Ask::Registered(RegisterView {
-                volume: VolumeId(self.word()),
-                generation: Generation(self.word()),
-                set: self.maybe(Self::set),
-                deleted: self.word().is_multiple_of(2),
-            }),
-            Ask::PutShard(PutShard {
-                device: self.device(),
-                shard: self.shard(),
-                epoch: Epoch(self.word()),
-                hash: self.hash(),
-                data: vec![self.buf(), self.buf()],
-                room: self.room(),
-            }),
-            Ask::ReadShard { device: self.device(), shard: self.shard(), offset: self.word(), length: self.small() },
-            Ask::PutShardWith(
-                PutShard {
+            Ask::Registered {
+                view: RegisterView {
+                    volume: VolumeId(self.word()),
+                    generation: Generation(self.word()),
+                    set: self.maybe(Self::set),
+                    deleted: self.word().is_multiple_of(2),
+                },
+            },
+            Ask::PutShard {
+                request: PutShard {
                     device: self.device(),
                     shard: self.shard(),
                     epoch: Epoch(self.word()),
@@ -167,8 +164,19 @@ impl Dice {
                     data: vec![self.buf(), self.buf()],
                     room: self.room(),
                 },
-                self.priority(),
-            ),
+            },
+            Ask::ReadShard { device: self.device(), shard: self.shard(), offset: self.word(), length: self.small() },
+            Ask::PutShardWith {
+                request: PutShard {
+                    device: self.device(),
+                    shard: self.shard(),
+                    epoch: Epoch(self.word()),
+                    hash: self.hash(),
+                    data: vec![self.buf(), self.buf()],
+                    room: self.room(),
+                },
+                priority: self.priority(),
+            },
             Ask::ReadShardWith {
                 device: self.device(),
                 shard: self.shard(),
@@ -179,7 +187,7 @@ impl Dice {
             Ask::RepairShard { device: self.device(), shard: self.shard(), offset: self.word(), data: self.buf() },
             Ask::ShardInfo { device: self.device(), shard: self.shard() },
             Ask::VerifyShard { device: self.device(), shard: self.shard() },
-            Ask::DeleteSegments(self.list(Self::segment)),
+            Ask::DeleteSegments { segments: self.list(Self::segment) },
             Ask::ListShards {
                 device: self.device(),
                 volume: VolumeId(self.word()),
@@ -211,7 +219,7 @@ impl Dice {
     /// An answer of every kind, with the operation it answers.
     fn answers(&mut self) -> Vec<(u16, NodeAnswer)> {
         vec![
-            (operation::FLUSH, NodeAnswer::Done),
+            (operation::FLUSH, NodeAnswer::Done(())),
             (operation::DEVICES, NodeAnswer::Devices(self.list(Self::status))),
             (
                 operation::CREATE_MEMBER,
@@ -245,14 +253,10 @@ fn errors(number: u64) -> Vec<NodeError> {
     ]
 }
 
-fn bytes_of(put: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
+fn bytes_of(put: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    put(&mut Writer::new(&mut bytes, WireVersion::V3));
+    put(&mut bytes);
     bytes
-}
-
-fn reader(bytes: &[u8]) -> Reader<'_> {
-    Reader::new(bytes, WireVersion::V3)
 }
 
 fn content(payload: &Payload) -> Vec<u8> {
@@ -262,51 +266,48 @@ fn content(payload: &Payload) -> Vec<u8> {
 proptest! {
     #[test]
     fn every_request_is_read_as_it_was_written(seed in 1u64..) {
-        let pool = BufPool::new(0, 0);
         for mut request in Dice(Random::new(seed)).requests() {
             let said = format!("{request:?}");
             let operation = request.operation();
             let payload = request.take_payload();
             let bytes = bytes_of(|out| request.put(out));
-            let read = NodeRequest::get(operation, reader(&bytes), payload.clone(), &pool);
+            let read = NodeRequest::get(operation, Reader::new(&bytes), payload.clone());
             let mut read = read.expect("sound").expect("known");
             prop_assert_eq!(format!("{read:?}"), said);
             prop_assert_eq!(content(&read.take_payload()), content(&payload));
             // Every byte counts: nothing is skipped, nothing made up.
             for shorter in 0..bytes.len() {
-                prop_assert!(NodeRequest::get(operation, reader(&bytes[..shorter]), payload.clone(), &pool).is_err());
+                prop_assert!(NodeRequest::get(operation, Reader::new(&bytes[..shorter]), payload.clone()).is_err());
             }
             let longer = [&bytes[..], &[0]].concat();
-            prop_assert!(NodeRequest::get(operation, reader(&longer), payload.clone(), &pool).is_err());
+            prop_assert!(NodeRequest::get(operation, Reader::new(&longer), payload.clone()).is_err());
         }
     }
 
     #[test]
     fn every_answer_and_error_is_read_as_it_was_written(seed in 1u64..) {
-        let pool = BufPool::new(0, 0);
         for (operation, mut answer) in Dice(Random::new(seed)).answers() {
             let said = format!("{answer:?}");
             let payload = answer.take_payload();
             let bytes = bytes_of(|out| answer.put(out));
-            let mut read = NodeAnswer::get(operation, reader(&bytes), payload.clone(), &pool).expect("sound");
+            let mut read = NodeAnswer::get(operation, Reader::new(&bytes), payload.clone()).expect("sound");
             prop_assert_eq!(format!("{read:?}"), said);
             prop_assert_eq!(content(&read.take_payload()), content(&payload));
         }
         for error in errors(seed) {
-            let bytes = bytes_of(|out| put_error(&error, out));
-            prop_assert_eq!(get_error(reader(&bytes)), Ok(error));
+            let bytes = bytes_of(|out| error.put(out));
+            prop_assert_eq!(decode::<NodeError>(&bytes), Ok(error));
         }
     }
 
     #[test]
     fn arbitrary_bytes_are_refused_or_read_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..600), payload in 0usize..10) {
-        let pool = BufPool::new(0, 0);
         let payload = if payload == 0 { Payload::None } else { Payload::One(Buf::copied(&vec![0; payload])) };
         for operation in 0..32 {
-            let _request = NodeRequest::get(operation, reader(&bytes), payload.clone(), &pool);
-            let _answer = NodeAnswer::get(operation, reader(&bytes), payload.clone(), &pool);
+            let _request = NodeRequest::get(operation, Reader::new(&bytes), payload.clone());
+            let _answer = NodeAnswer::get(operation, Reader::new(&bytes), payload.clone());
         }
-        let _error = get_error(reader(&bytes));
+        let _error = decode::<NodeError>(&bytes);
     }
 }
 
@@ -316,27 +317,25 @@ fn a_list_that_claims_more_than_its_message_holds_takes_no_memory() {
     for count in [2u32, 1 << 20, u32::MAX] {
         let mut bytes = count.to_le_bytes().to_vec();
         bytes.extend([0; 60]);
-        let list: Result<Vec<SealedSegment>, _> = reader(&bytes).get();
+        let list: Result<Vec<SealedSegment>, _> = Reader::new(&bytes).get();
         assert_eq!(list.map_err(|error| error.what), Err("a list longer than its message"));
     }
     let mut one = 1u32.to_le_bytes().to_vec();
-    one.extend(bytes_of(|out| out.put(&Dice(Random::new(5)).sealed())));
+    one.extend(bytes_of(|out| Dice(Random::new(5)).sealed().put(out)));
     assert_eq!(one.len(), 4 + SealedSegment::BYTES_MIN);
-    assert_eq!(reader(&one).get::<Vec<SealedSegment>>(), Ok(vec![Dice(Random::new(5)).sealed()]));
+    assert_eq!(Reader::new(&one).get::<Vec<SealedSegment>>(), Ok(vec![Dice(Random::new(5)).sealed()]));
 }
 
 #[test]
 fn bulk_bytes_where_none_belong_are_refused() {
-    let pool = BufPool::new(0, 0);
     let payload = Payload::One(Buf::copied(b"more"));
-    assert!(NodeRequest::get(operation::DEVICES, reader(&[]), payload.clone(), &pool).is_err());
-    assert!(NodeAnswer::get(operation::FLUSH, reader(&[]), payload, &pool).is_err());
+    assert!(NodeRequest::get(operation::DEVICES, Reader::new(&[]), payload.clone()).is_err());
+    assert!(NodeAnswer::get(operation::FLUSH, Reader::new(&[]), payload).is_err());
 }
 
 #[test]
 fn a_call_of_a_later_release_is_not_known_whatever_comes_with_it() {
-    let pool = BufPool::new(0, 0);
     for payload in [Payload::None, Payload::One(Buf::copied(b"more"))] {
-        assert!(matches!(NodeRequest::get(99, reader(b"fields"), payload, &pool), Ok(None)));
+        assert!(matches!(NodeRequest::get(99, Reader::new(b"fields"), payload), Ok(None)));
     }
 }

@@ -4,7 +4,7 @@
 //! is lost, the task goes on until the last call has ended.
 
 use super::dispatch::{self, Outcome, Running};
-use super::{Entry, Order, Shared};
+use super::{Entry, Shared};
 use crate::error::ConnectError;
 use crate::frame::{FrameError, Header, Input, Kind, Output};
 use crate::handshake::Class;
@@ -16,13 +16,9 @@ use crate::transport::Transport;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 use xsan_env::Moment;
 use xsan_env::inflight::InFlight;
 use xsan_env::workers::LastWorker;
-
-/// How long the end of the stream may take to be sent.
-const SHUTDOWN_FOR: Duration = Duration::from_secs(1);
 
 /// A request under way.
 struct Job {
@@ -85,13 +81,11 @@ pub(super) async fn run(
         worker: LastWorker::default(),
     };
     let end = poll_fn(|context| session.poll_run(context)).await;
-    shared.is_quiet(entry);
+    shared.set_quiet(entry);
     session.start_arrived();
     let Session { mut jobs, mut transport, .. } = session;
     if end.is_ok() {
-        let shutdown = poll_fn(|context| transport.poll_shutdown(context));
-        // A client that does not take it is gone anyway.
-        let _: Option<std::io::Result<()>> = shared.endpoint.env.timeout(SHUTDOWN_FOR, shutdown).await;
+        transport.shut_down(&shared.endpoint.env).await;
     }
     drop(transport);
     while !jobs.is_empty() {
@@ -108,14 +102,11 @@ impl Session<'_> {
         }
         self.transport.begin_turn();
         loop {
-            let mut order = if self.entry.is_cut() { Order::Cut } else { self.shared.order() };
-            if self.transport.validity() == Validity::PeerRetired {
-                order = order.max(Order::Drain);
-            }
-            if order == Order::Cut {
+            if self.entry.is_cut() {
                 return Poll::Ready(Ok(()));
             }
-            if order == Order::Drain && !std::mem::replace(&mut self.said_goodbye, true) {
+            let drains = self.shared.is_stopping() || self.transport.validity() == Validity::PeerRetired;
+            if drains && !std::mem::replace(&mut self.said_goodbye, true) {
                 self.output.push(&Header::of(Kind::Goodbye), Payload::None, |_| {});
             }
             let received = !self.ended && self.has_room() && self.receive(context)?;
@@ -179,7 +170,7 @@ impl Session<'_> {
 
     fn answer(&mut self, job: &Job, outcome: Outcome) {
         self.job_bytes -= job.bytes;
-        dispatch::answer(&mut self.output, self.peer.version, job.service, job.id, outcome);
+        dispatch::answer(&mut self.output, job.service, job.id, outcome);
     }
 
     /// Whether another request may be read. Clients keep to half of this; one that does not is not read from, which
@@ -232,10 +223,7 @@ impl Session<'_> {
                             self.job_bytes += bytes;
                             self.arrived.push((Job { id, service, bytes }, running));
                         }
-                        Err(status) => {
-                            let refused = Outcome::Refused(status);
-                            dispatch::answer(&mut self.output, self.peer.version, service, id, refused);
-                        }
+                        Err(status) => dispatch::answer(&mut self.output, service, id, Outcome::Refused(status)),
                     }
                 }
                 Kind::OneWay if self.transport.validity() == Validity::PeerRetired => {}

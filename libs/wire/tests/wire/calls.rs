@@ -4,7 +4,7 @@ use crate::support::*;
 use std::sync::atomic::Ordering;
 use xsan_types::{DeviceId, Epoch, FlushRequest, Generation, Incarnation, RegisterView, VolumeId};
 use xsan_wire::node::{CreateMember, HoldShard, NodeApi, NodeError, PutShard, Room};
-use xsan_wire::{Ca, Class, RemoteNode};
+use xsan_wire::{Ca, Class};
 
 const DEVICE: DeviceId = DeviceId(8 << 70);
 const VOLUME: VolumeId = VolumeId(1);
@@ -196,18 +196,6 @@ fn reads_of_background_work_have_a_connection_of_their_own_and_the_node_knows_th
         let in_bulk: Vec<bool> = lock(&far.node.log).iter().map(|call| call.contains("in_bulk")).collect();
         assert_eq!(in_bulk, [false, true]);
         assert_eq!(far.direct.made.load(Ordering::Relaxed), 2);
-    });
-}
-
-#[test]
-fn a_bulk_node_sends_every_call_over_the_bulk_connection() {
-    run(|env| async move {
-        let far = pair(&env);
-        let bulk = RemoteNode::bulk(std::sync::Arc::clone(far.remote.peer()));
-        bulk.read_shard(DEVICE, shard(1), 0, 4096).await.expect("a read");
-        assert!(lock(&far.node.log)[0].contains("in_bulk"));
-        bulk.confirm(member()).await.expect("confirmed");
-        assert_eq!(far.direct.made.load(Ordering::Relaxed), 1);
     });
 }
 

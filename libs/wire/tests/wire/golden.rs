@@ -9,10 +9,10 @@ use xsan_types::{
     Appended, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberState, OpenReplica,
     RegisterView, VolumeId,
 };
-use xsan_wire::codec::{Reader, WireVersion, Writer};
+use xsan_wire::codec::{Field, Reader, decode};
 use xsan_wire::frame::{Bounds, FLAG_PIECES, Header, Input, Kind, Output, PayloadCheck};
 use xsan_wire::handshake::{Hello, Welcome};
-use xsan_wire::message::{NodeAnswer, NodeRequest, get_error, operation, put_error};
+use xsan_wire::message::{NodeAnswer, NodeRequest, operation};
 use xsan_wire::node::{
     AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeError, Priority, PutShard, Room, ShardInfo,
 };
@@ -35,35 +35,41 @@ fn requests() -> Vec<NodeRequest> {
     let (device, volume) = (DeviceId(0x0102_0304 << 96), VolumeId(1));
     let data = || Buf::copied(b"bulk");
     vec![
-        Ask::Devices,
-        Ask::CreateMember(CreateMember { device, volume, set: set(), manifest: vec![sealed(1), sealed(2)] }),
+        Ask::Devices {},
+        Ask::CreateMember {
+            request: CreateMember { device, volume, set: set(), manifest: vec![sealed(1), sealed(2)] },
+        },
         Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), room: Room::Free },
-        Ask::Flush(FlushRequest {
-            device,
-            incarnation: Incarnation(99),
-            member: Some(member()),
-            replicas: vec![(segment(1), 4096)],
-            shards: vec![(shard(2), 8192)],
-        }),
-        Ask::Confirm(member()),
+        Ask::Flush {
+            request: FlushRequest {
+                device,
+                incarnation: Incarnation(99),
+                member: Some(member()),
+                replicas: vec![(segment(1), 4096)],
+                shards: vec![(shard(2), 8192)],
+            },
+        },
+        Ask::Confirm { member: member() },
         Ask::Close { device, volume, generation: Generation(12) },
         Ask::ReadReplica { device, volume, set: set(), segment: segment(1), offset: 4096, length: 512 },
         Ask::Sealed { member: member(), segment: sealed(3) },
         Ask::TrimManifest { member: member(), border: 10, undecided: vec![8, 9] },
-        Ask::Registered(RegisterView { volume, generation: Generation(4), set: Some(set()), deleted: true }),
-        Ask::PutShard(PutShard {
-            device,
-            shard: shard(1),
-            epoch: Epoch(3),
-            hash: [0xab; 32],
-            data: vec![data()],
-            room: Room::Reserve,
-        }),
+        Ask::Registered { view: RegisterView { volume, generation: Generation(4), set: Some(set()), deleted: true } },
+        Ask::PutShard {
+            request: PutShard {
+                device,
+                shard: shard(1),
+                epoch: Epoch(3),
+                hash: [0xab; 32],
+                data: vec![data()],
+                room: Room::Reserve,
+            },
+        },
         Ask::ReadShard { device, shard: shard(1), offset: 8192, length: 4096 },
         Ask::RepairShard { device, shard: shard(1), offset: 8192, data: data() },
         Ask::ShardInfo { device, shard: shard(1) },
         Ask::VerifyShard { device, shard: shard(1) },
-        Ask::DeleteSegments(vec![segment(1), segment(2)]),
+        Ask::DeleteSegments { segments: vec![segment(1), segment(2)] },
         Ask::ListShards { device, volume, after: Some(shard(1)), limit: 100 },
         Ask::AppendShard {
             device,
@@ -74,7 +80,7 @@ fn requests() -> Vec<NodeRequest> {
             room: Room::Free,
         },
         Ask::FinishShard { device, incarnation: Incarnation(99), shard: shard(1), bytes: 65_540, hash: [0xcd; 32] },
-        Ask::HoldShard(HoldShard { device, shard: shard(2), epoch: Epoch(4), hash: [0xce; 32] }),
+        Ask::HoldShard { request: HoldShard { device, shard: shard(2), epoch: Epoch(4), hash: [0xce; 32] } },
         Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), room: Room::Reserve },
         Ask::AppendShard {
             device,
@@ -84,16 +90,18 @@ fn requests() -> Vec<NodeRequest> {
             data: vec![data()],
             room: Room::Reserve,
         },
-        Ask::PutShard(PutShard {
-            device,
-            shard: shard(1),
-            epoch: Epoch(3),
-            hash: [0xab; 32],
-            data: vec![data()],
-            room: Room::Free,
-        }),
-        Ask::PutShardWith(
-            PutShard {
+        Ask::PutShard {
+            request: PutShard {
+                device,
+                shard: shard(1),
+                epoch: Epoch(3),
+                hash: [0xab; 32],
+                data: vec![data()],
+                room: Room::Free,
+            },
+        },
+        Ask::PutShardWith {
+            request: PutShard {
                 device,
                 shard: shard(1),
                 epoch: Epoch(3),
@@ -101,8 +109,8 @@ fn requests() -> Vec<NodeRequest> {
                 data: vec![data()],
                 room: Room::Reserve,
             },
-            Priority::Rebuild,
-        ),
+            priority: Priority::Rebuild,
+        },
         Ask::ReadShardWith { device, shard: shard(1), offset: 8192, length: 4096, priority: Priority::Low },
     ]
 }
@@ -123,7 +131,7 @@ fn answers() -> Vec<(u16, NodeAnswer)> {
     let closed =
         ClosedMember { set: set(), state: MemberState::Whole, manifest: vec![sealed(1)], replicas: vec![replica] };
     vec![
-        (operation::FLUSH, NodeAnswer::Done),
+        (operation::FLUSH, NodeAnswer::Done(())),
         (operation::DEVICES, NodeAnswer::Devices(vec![device])),
         (operation::CREATE_MEMBER, NodeAnswer::Created(CreatedMember { incarnation: Incarnation(99), sector: 4096 })),
         (operation::APPEND, NodeAnswer::Length(4608)),
@@ -134,9 +142,9 @@ fn answers() -> Vec<(u16, NodeAnswer)> {
     ]
 }
 
-fn laid_out(put: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
+fn laid_out(put: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    put(&mut Writer::new(&mut bytes, WireVersion::V3));
+    put(&mut bytes);
     bytes
 }
 
@@ -171,7 +179,8 @@ fn calls(requests: Vec<NodeRequest>, answers: Vec<(u16, NodeAnswer)>) -> Vec<Gol
     let mut all = Vec::new();
     for (id, mut request) in (100..).zip(requests) {
         let said = format!("{request:?}");
-        let flags = if request.takes_pieces() { FLAG_PIECES } else { 0 };
+        let payload = request.take_payload();
+        let flags = if matches!(payload, Payload::Pieces(_)) { FLAG_PIECES } else { 0 };
         let header = Header {
             service: 1,
             flags,
@@ -180,7 +189,6 @@ fn calls(requests: Vec<NodeRequest>, answers: Vec<(u16, NodeAnswer)>) -> Vec<Gol
             id,
             ..Header::of(Kind::Request)
         };
-        let payload = request.take_payload();
         let name = format!("request-{}", request.operation());
         all.push(Golden { name, header, meta: laid_out(|out| request.put(out)), payload, said });
     }
@@ -210,7 +218,7 @@ fn goldens() -> Vec<Golden> {
     ];
     for (id, error) in (0..).zip(errors) {
         let header = Header { service: 1, code: 1, id, ..Header::of(Kind::Answer) };
-        let meta = laid_out(|out| put_error(&error, out));
+        let meta = laid_out(|out| error.put(out));
         let said = format!("{error:?}");
         all.push(Golden { name: format!("error-{id}"), header, meta, payload: Payload::None, said });
     }
@@ -300,19 +308,19 @@ fn version_1_is_read_as_frozen() {
         input.filled(bytes.len());
         let frame = input.next_frame().expect("sound").expect("all of it");
         assert_eq!(frame.header, golden.header, "{name}");
-        let read = Reader::new(frame.meta, WireVersion::V3);
+        let read = Reader::new(frame.meta);
         let said = match (frame.header.kind, frame.header.code) {
             (Kind::Request, code) => {
-                format!("{:?}", NodeRequest::get(code, read, frame.payload, &pool).expect("sound").expect("known"))
+                format!("{:?}", NodeRequest::get(code, read, frame.payload).expect("sound").expect("known"))
             }
             (Kind::Answer, 0) => {
                 let operation = u16::try_from(frame.header.id).expect("small");
-                format!("{:?}", NodeAnswer::get(operation, read, frame.payload, &pool).expect("sound"))
+                format!("{:?}", NodeAnswer::get(operation, read, frame.payload).expect("sound"))
             }
-            (Kind::Answer, _) => format!("{:?}", get_error(read).expect("sound")),
-            (Kind::Hello, _) => format!("{:?}", Hello::get(frame.meta).expect("sound")),
-            (Kind::Welcome, _) => format!("{:?}", Welcome::get(frame.meta).expect("sound")),
-            (Kind::Refusal, _) => format!("{:?}", Refusal::get(frame.meta).expect("sound")),
+            (Kind::Answer, _) => format!("{:?}", decode::<NodeError>(frame.meta).expect("sound")),
+            (Kind::Hello, _) => format!("{:?}", Reader::new(frame.meta).get::<Hello>().expect("sound")),
+            (Kind::Welcome, _) => format!("{:?}", Reader::new(frame.meta).get::<Welcome>().expect("sound")),
+            (Kind::Refusal, _) => format!("{:?}", Reader::new(frame.meta).get::<Refusal>().expect("sound")),
             _ => String::new(),
         };
         assert_eq!(said, golden.said, "{name}");

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use xsan_env::{BufPool, Env, Stream};
 use xsan_types::{ClusterId, NodeId};
+use xsan_wire::codec::{Field, decode};
 use xsan_wire::frame::{Bounds, Header, Input, Kind, META_BYTES_MAX};
 use xsan_wire::handshake::{Hello, Welcome};
 use xsan_wire::node::{NodeApi, NodeError};
@@ -207,7 +208,7 @@ fn refusal_in(bytes: &[u8]) -> Refusal {
     input.filled(bytes.len());
     let frame = input.next_frame().expect("a frame").expect("all of it");
     assert_eq!(frame.header.kind, Kind::Refusal);
-    Refusal::get(frame.meta).expect("readable")
+    decode(frame.meta).expect("readable")
 }
 
 fn hello(versions: (u16, u16)) -> Vec<u8> {
@@ -276,7 +277,7 @@ fn an_oversize_frame_ends_the_connection_before_or_after_the_handshake() {
         input.room()[..answer.len()].copy_from_slice(&answer);
         input.filled(answer.len());
         let welcome = input.next_frame().expect("sound").expect("all of it");
-        assert_eq!(Welcome::get(welcome.meta).expect("readable").node, SERVER, "welcomed, then hung up on");
+        assert_eq!(decode::<Welcome>(welcome.meta).expect("readable").node, SERVER, "welcomed, then hung up on");
     });
 }
 

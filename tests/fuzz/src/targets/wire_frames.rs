@@ -7,12 +7,12 @@ use std::io::IoSlice;
 use std::sync::LazyLock;
 use xsan_env::BufPool;
 use xsan_types::crc32c;
-use xsan_wire::Refusal;
-use xsan_wire::codec::{Reader, WireVersion, Writer};
+use xsan_wire::codec::{Field, Reader, VERSION, decode};
 use xsan_wire::frame::{Bounds, Frame, HEADER_BYTES, Header, Input, Kind, MAGIC, Output, PayloadCheck};
 use xsan_wire::handshake::{Hello, Welcome};
-use xsan_wire::message::{NodeAnswer, NodeRequest, get_error, put_error};
+use xsan_wire::message::{NodeAnswer, NodeRequest};
 use xsan_wire::payload::Payload;
+use xsan_wire::{NodeError, Refusal};
 
 /// See the module. (A payload of 64 MiB may be announced by whoever is let in.)
 pub const TARGET: Target = Target { name: "wire_frames", sample, repair, run, memory_max: 80 << 20 };
@@ -25,8 +25,7 @@ pub static GOLDEN: LazyLock<Vec<(&str, Vec<u8>)>> = LazyLock::new(|| {
     let frame = |(name, digits): (&'static str, &str)| {
         let mut bytes: Vec<u8> = digits.as_bytes().chunks(2).map(byte).collect();
         let versions = usize::from(name == "welcome") + 2 * usize::from(name == "hello");
-        bytes[HEADER_BYTES..][..2 * versions]
-            .copy_from_slice(&WireVersion::NEWEST.number().to_le_bytes().repeat(versions));
+        bytes[HEADER_BYTES..][..2 * versions].copy_from_slice(&VERSION.to_le_bytes().repeat(versions));
         repair_frames(&mut bytes);
         (name, bytes)
     };
@@ -88,7 +87,7 @@ fn run(bytes: &[u8]) -> Outcome {
     let (mut cuts, bytes) = cuts_of(bytes);
     let pool = BufPool::new(0, 0);
     let check = check_of(&mut cuts);
-    let mut input = Input::new(pool.clone(), Bounds::PEERS, cuts.roll(2) == 0);
+    let mut input = Input::new(pool, Bounds::PEERS, cuts.roll(2) == 0);
     input.set_check(check);
     let (mut rest, mut at, mut seen) = (bytes, 0, 0u64);
     while !rest.is_empty() {
@@ -104,7 +103,7 @@ fn run(bytes: &[u8]) -> Outcome {
                     let again = laid_out(check, &frame.header, frame.payload.clone(), frame.meta);
                     assert!(bytes[at..].starts_with(&again), "a frame has one spelling: {:?}", frame.header);
                     at += again.len();
-                    seen = seen.rotate_left(5) ^ said(frame, &pool);
+                    seen = seen.rotate_left(5) ^ said(frame);
                 }
                 Err(error) => return Outcome { accepted: false, shape: seen ^ shape_of(&error) },
             }
@@ -128,17 +127,17 @@ fn laid_out(check: PayloadCheck, header: &Header, payload: Payload, meta: &[u8])
 }
 
 /// The shape of a frame's message, which must have one spelling.
-fn said(frame: Frame<'_>, pool: &BufPool) -> u64 {
+fn said(frame: Frame<'_>) -> u64 {
     let (header, meta) = (frame.header, frame.meta);
-    let read = Reader::new(meta, WireVersion::V3);
-    let written = |put: &dyn Fn(&mut Writer<'_>)| {
+    let read = Reader::new(meta);
+    let written = |put: &dyn Fn(&mut Vec<u8>)| {
         let mut bytes = Vec::new();
-        put(&mut Writer::new(&mut bytes, WireVersion::V3));
+        put(&mut bytes);
         assert!(bytes == meta, "a message has one spelling: {header:?}");
     };
     match (header.kind, header.code) {
         (Kind::Request, code) => {
-            let request = NodeRequest::get(code, read, frame.payload, pool);
+            let request = NodeRequest::get(code, read, frame.payload);
             if let Ok(Some(request)) = &request {
                 written(&|out| request.put(out));
             }
@@ -146,23 +145,23 @@ fn said(frame: Frame<'_>, pool: &BufPool) -> u64 {
         }
         // (In golden frames the id of an answer is its operation.)
         (Kind::Answer, 0) => {
-            let answer = NodeAnswer::get(header.id as u16, read, frame.payload, pool);
+            let answer = NodeAnswer::get(header.id as u16, read, frame.payload);
             if let Ok(answer) = &answer {
                 written(&|out| answer.put(out));
             }
             shape_of(&answer)
         }
         (Kind::Answer, _) => {
-            let error = get_error(read);
+            let error = decode::<NodeError>(meta);
             if let Ok(error) = &error {
-                written(&|out| put_error(error, out));
+                written(&|out| error.put(out));
             }
             shape_of(&error)
         }
         // These only grow at their end: what follows is skipped.
-        (Kind::Hello, _) => shape_of(&Hello::get(meta)),
-        (Kind::Welcome, _) => shape_of(&Welcome::get(meta)),
-        (Kind::Refusal, _) => shape_of(&Refusal::get(meta)),
+        (Kind::Hello, _) => shape_of(&Reader::new(meta).get::<Hello>()),
+        (Kind::Welcome, _) => shape_of(&Reader::new(meta).get::<Welcome>()),
+        (Kind::Refusal, _) => shape_of(&Reader::new(meta).get::<Refusal>()),
         (kind, _) => shape_of(&kind),
     }
 }
