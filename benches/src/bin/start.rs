@@ -13,7 +13,7 @@ use xsan_benches::cpu_seconds;
 use xsan_env::os::OsRuntime;
 use xsan_env::os_disk::{Backend, DiskOptions, IoDriver};
 use xsan_env::{Buf, BufPool, Disk, Env};
-use xsan_node::allocator::{Allocator, Tenant};
+use xsan_node::allocator::{Allocator, Usage};
 use xsan_node::format::{Extent, ShardEntry, UNIT};
 use xsan_node::{DeviceHandle, DeviceIdentity, FjallIndex, LogPosition, Node, NodeConfig, ShardIndex};
 use xsan_types::{ClusterId, DeviceId, Epoch, Generation, NodeId, PgId, SegmentName, ShardId, VolumeId};
@@ -52,7 +52,7 @@ fn allocation_time(gaps: u64) -> Duration {
         let mut allocator = fragmented.clone();
         let began = Instant::now();
         for _ in 0..ALLOCATIONS {
-            black_box(allocator.take(SHARD_BYTES, Tenant::Shard).expect("free space"));
+            black_box(allocator.take(SHARD_BYTES, Usage::Shard).expect("free space"));
         }
         began.elapsed() / ALLOCATIONS
     };

@@ -1,6 +1,5 @@
 //! The placement map as a storage node sees it.
 
-use raft_meta::format::{PHYSICAL_SECTORS_SINCE, SCALE_SINCE};
 use raft_meta::{Consensus, MetaState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,14 +31,6 @@ impl Assignment for HostMap {
 
     fn is_given_up(&self, device: DeviceId) -> bool {
         self.0.is_given_up(device)
-    }
-
-    fn allows_physical_sectors(&self) -> bool {
-        self.0.version() >= PHYSICAL_SECTORS_SINCE
-    }
-
-    fn allows_shared_writes(&self) -> bool {
-        self.0.version() >= SCALE_SINCE
     }
 
     fn unthrottled_pools(&self) -> BTreeSet<PoolId> {

@@ -2,6 +2,7 @@
 //! (docs/design/disks.md#stalled-disks).
 
 use futures::future::{Either, select};
+use std::mem::DropGuard;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -127,22 +128,6 @@ impl Activity {
     }
 }
 
-/// Counts a request as pending while it lives.
-struct Pending<'a>(&'a Counts);
-
-impl<'a> Pending<'a> {
-    fn new(counts: &'a Counts) -> Self {
-        counts.pending.fetch_add(1, Ordering::Relaxed);
-        Self(counts)
-    }
-}
-
-impl Drop for Pending<'_> {
-    fn drop(&mut self) {
-        self.0.pending.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 struct WatchedDisk {
     disk: Arc<dyn Disk>,
     activity: Arc<Activity>,
@@ -154,7 +139,8 @@ impl WatchedDisk {
         let activity = Arc::clone(&self.activity);
         Box::pin(async move {
             let counts = &activity.counts[kind as usize];
-            let _pending = Pending::new(counts);
+            counts.pending.fetch_add(1, Ordering::Relaxed);
+            let _pending = DropGuard::new(&counts.pending, |pending| _ = pending.fetch_sub(1, Ordering::Relaxed));
             let result = request.await;
             counts.completed.fetch_add(1, Ordering::Relaxed);
             result

@@ -12,7 +12,7 @@ pub const EXTENTS_MAX: usize = 64;
 
 /// What space is taken for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tenant {
+pub enum Usage {
     /// A shard: it stays.
     Shard,
     /// An open replica: it goes when its segment is sealed.
@@ -123,17 +123,17 @@ impl Allocator {
 
     /// Takes `bytes` (rounded up to whole units), in one run if there is one, in at most [`EXTENTS_MAX`] runs else.
     /// `None`: not so much is free; nothing was taken.
-    pub fn take(&mut self, bytes: u64, tenant: Tenant) -> Option<Vec<Extent>> {
+    pub fn take(&mut self, bytes: u64, usage: Usage) -> Option<Vec<Extent>> {
         let bytes = bytes.next_multiple_of(UNIT);
-        let taken = self.in_one_run(bytes, tenant).map(|extent| vec![extent]).or_else(|| self.in_pieces(bytes))?;
+        let taken = self.in_one_run(bytes, usage).map(|extent| vec![extent]).or_else(|| self.in_pieces(bytes))?;
         taken.iter().for_each(|extent| self.cut(*extent));
         Some(taken)
     }
 
-    fn in_one_run(&self, bytes: u64, tenant: Tenant) -> Option<Extent> {
-        let offset = match tenant {
-            Tenant::Shard => self.free.first_fit(bytes)?.offset,
-            Tenant::Replica => self.free.last_fit(bytes).map(|run| run.offset + run.bytes - bytes)?,
+    fn in_one_run(&self, bytes: u64, usage: Usage) -> Option<Extent> {
+        let offset = match usage {
+            Usage::Shard => self.free.first_fit(bytes)?.offset,
+            Usage::Replica => self.free.last_fit(bytes).map(|run| run.offset + run.bytes - bytes)?,
         };
         Some(Extent { offset, bytes })
     }
@@ -170,7 +170,7 @@ impl Allocator {
     /// Gives extents back.
     ///
     /// # Panics
-    /// When a part of one is free already: a bug that would give the same place to two tenants.
+    /// When a part of one is free already: a bug that would give the same place to two users.
     pub fn put_back(&mut self, extents: &[Extent]) {
         for extent in extents {
             self.unknown.remove(*extent);
@@ -194,9 +194,9 @@ fn first_bytes(runs: impl Iterator<Item = Extent>, mut bytes: u64) -> Vec<Extent
     runs.map_while(piece).collect()
 }
 
-/// Their bytes.
+/// Their bytes. They may come from a damaged log.
 pub(crate) fn sum(extents: &[Extent]) -> u64 {
-    extents.iter().map(|extent| extent.bytes).sum()
+    extents.iter().fold(0, |sum, extent| sum.saturating_add(extent.bytes))
 }
 
 #[cfg(test)]
@@ -207,12 +207,12 @@ mod tests {
     #[test]
     fn a_busy_journal_keeps_its_places_and_they_are_not_discarded() {
         let mut allocator = Allocator::new(Extent { offset: UNIT, bytes: 512 * UNIT });
-        let first = allocator.take(16 * UNIT, Tenant::Replica).unwrap();
+        let first = allocator.take(16 * UNIT, Usage::Replica).unwrap();
         allocator.put_back(&first);
         for _ in 0..5 {
             allocator.age();
-            allocator.take(4 * UNIT, Tenant::Shard).unwrap();
-            assert_eq!(allocator.take(16 * UNIT, Tenant::Replica).unwrap(), first);
+            allocator.take(4 * UNIT, Usage::Shard).unwrap();
+            assert_eq!(allocator.take(16 * UNIT, Usage::Replica).unwrap(), first);
             allocator.put_back(&first);
             assert_eq!(allocator.begin_discard(99 * UNIT), []);
         }
@@ -223,19 +223,19 @@ mod tests {
     #[test]
     fn what_is_left_of_a_place_that_was_taken_in_part_is_discarded() {
         let mut allocator = Allocator::new(Extent { offset: 0, bytes: 512 * UNIT });
-        let shard = allocator.take(16 * UNIT, Tenant::Shard).unwrap();
+        let shard = allocator.take(16 * UNIT, Usage::Shard).unwrap();
         allocator.put_back(&shard);
         allocator.age();
-        allocator.take(UNIT, Tenant::Shard).unwrap();
+        allocator.take(UNIT, Usage::Shard).unwrap();
         assert_eq!(allocator.begin_discard(99 * UNIT), [Extent { offset: UNIT, bytes: 15 * UNIT }]);
     }
 
     /// The policy, stated by walking all runs.
-    fn reference_take(free: &Runs, bytes: u64, tenant: Tenant) -> Option<Vec<Extent>> {
+    fn reference_take(free: &Runs, bytes: u64, usage: Usage) -> Option<Vec<Extent>> {
         let mut runs: Vec<Extent> = free.iter().collect();
-        let offset = match tenant {
-            Tenant::Shard => runs.iter().find(|run| run.bytes >= bytes).map(|run| run.offset),
-            Tenant::Replica => runs.iter().rfind(|run| run.bytes >= bytes).map(|run| run.offset + run.bytes - bytes),
+        let offset = match usage {
+            Usage::Shard => runs.iter().find(|run| run.bytes >= bytes).map(|run| run.offset),
+            Usage::Replica => runs.iter().rfind(|run| run.bytes >= bytes).map(|run| run.offset + run.bytes - bytes),
         };
         runs.sort_unstable_by_key(|run| std::cmp::Reverse((run.bytes, run.offset)));
         let pieces = Some(first_bytes(runs.into_iter().take(EXTENTS_MAX), bytes)).filter(|all| sum(all) == bytes);
@@ -253,10 +253,10 @@ mod tests {
             for _ in 0..3000 {
                 if held.is_empty() || below(5) < 3 {
                     let largest = if below(20) == 0 { 600 } else { 16 } << seed;
-                    let (bytes, tenant) =
-                        ((1 + below(largest)) * UNIT, [Tenant::Shard, Tenant::Replica][below(2) as usize]);
-                    let taken = allocator.take(bytes, tenant);
-                    assert_eq!(taken, reference_take(&free, bytes, tenant), "seed {seed}");
+                    let (bytes, usage) =
+                        ((1 + below(largest)) * UNIT, [Usage::Shard, Usage::Replica][below(2) as usize]);
+                    let taken = allocator.take(bytes, usage);
+                    assert_eq!(taken, reference_take(&free, bytes, usage), "seed {seed}");
                     taken.iter().flatten().for_each(|extent| free.remove(*extent));
                     held.extend(taken.into_iter().flatten());
                 } else {
@@ -270,13 +270,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_place_is_given_to_two_tenants(steps in proptest::collection::vec((any::<bool>(), 1u64..40), 1..200)) {
+        fn no_place_is_given_to_two_users(steps in proptest::collection::vec((any::<bool>(), 1u64..40), 1..200)) {
             let area = Extent { offset: UNIT, bytes: 512 * UNIT };
             let mut allocator = Allocator::new(area);
             let mut held: Vec<Vec<Extent>> = Vec::new();
             for (take, units) in steps {
                 if take {
-                    match allocator.take(units * UNIT, if units % 2 == 0 { Tenant::Shard } else { Tenant::Replica }) {
+                    match allocator.take(units * UNIT, if units % 2 == 0 { Usage::Shard } else { Usage::Replica }) {
                         Some(extents) => {
                             prop_assert_eq!(extents.iter().map(|e| e.bytes).sum::<u64>(), units * UNIT);
                             held.push(extents);

@@ -1,8 +1,8 @@
 //! Finds the batches of the chunk that was open when a device stopped (docs/design/writes.md#shared-device-writes).
 
+use crate::allocator::sum;
 use crate::bad_sectors::read_around;
 use crate::batch::{self, CHUNK_BYTES_MAX};
-use crate::chunks::total;
 use crate::state::{State, map_range};
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub(crate) async fn close_open_chunks(disk: &Arc<dyn Disk>, buffers: &BufPool, s
     let logical = u64::from(disk.geometry().sector);
     for (key, extents) in state.chunks.open() {
         let (mut image, mut unreadable) = (Vec::new(), 0);
-        for range in map_range(&extents, 0, total(&extents).min(CHUNK_BYTES_MAX)).unwrap_or_default() {
+        for range in map_range(&extents, 0, sum(&extents).min(CHUNK_BYTES_MAX)).unwrap_or_default() {
             let end = range.offset + range.bytes;
             for start in (range.offset..end).step_by(WINDOW_BYTES as usize) {
                 let bytes = WINDOW_BYTES.min(end - start);

@@ -1,5 +1,6 @@
 //! Which ranges of open replicas are in shared chunks instead of their own extents (docs/design/writes.md#shared-device-writes). Pure.
 
+use crate::allocator::sum;
 use crate::batch::CHUNK_BYTES_MAX;
 use crate::format::{Extent, LogRecord, Piece, ReplicaId};
 use crate::state::map_range;
@@ -28,7 +29,7 @@ impl Chunk {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        total(&self.extents)
+        sum(&self.extents)
     }
 
     /// Bytes that belong to open replicas.
@@ -115,9 +116,4 @@ impl Chunks {
         ranges.extend(map_range(own, offset, end - offset)?);
         Some(ranges)
     }
-}
-
-/// Bytes of extents that may come from a damaged log.
-pub(crate) fn total(extents: &[Extent]) -> u64 {
-    extents.iter().fold(0, |sum, extent| sum.saturating_add(extent.bytes))
 }

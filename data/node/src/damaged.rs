@@ -1,8 +1,9 @@
 //! Shards in which others have met damage. They wait here for whoever repairs this node's shards.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::Notify;
+use xsan_env::Mutex;
 use xsan_types::{DeviceId, ShardId};
 use xsan_wire::node::{NodeError, NodeResult};
 
@@ -25,10 +26,6 @@ pub(crate) struct Damaged {
 }
 
 impl Damaged {
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<(DeviceId, ShardId), Symptom>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Passes the outcome of a check or a repair on, and notes the shard if that shows the symptom.
     pub(crate) fn watch(
         self: &Arc<Self>,
@@ -43,7 +40,7 @@ impl Damaged {
                 Symptom::WrongHash => outcome == Err(NodeError::Corrupt),
                 Symptom::Rewritten => outcome.is_ok(),
             };
-            let mut waiting = damaged.waiting();
+            let mut waiting = damaged.waiting.lock();
             if shows && waiting.len() < WAITING_MAX {
                 waiting.insert(shard, symptom);
                 damaged.noted.notify_one();
@@ -54,7 +51,7 @@ impl Damaged {
 
     pub(crate) async fn next(&self) -> ((DeviceId, ShardId), Symptom) {
         loop {
-            if let Some(first) = self.waiting().pop_first() {
+            if let Some(first) = self.waiting.lock().pop_first() {
                 return first;
             }
             self.noted.notified().await;

@@ -5,11 +5,11 @@ mod commit;
 mod slices;
 
 use crate::activity::Activity;
-use crate::allocator::{Allocator, Tenant, sum};
+use crate::allocator::{Allocator, Usage, sum};
 use crate::counters::{Counters, count, count_time};
 use crate::error::NodeOpenError;
 use crate::faults::Faults;
-use crate::finish::spawned;
+use crate::finish::{finishing, spawned};
 use crate::flush::{Flushes, Unflushed};
 use crate::format::{Extent, LogRecord, ReplicaId, Superblock, Unreadable};
 use crate::kept_garbage::{GarbagePolicy, Kept};
@@ -31,6 +31,7 @@ use crate::state::{IndexChange, State};
 use crate::unanswered::Unanswered;
 use crate::watermarks::Watermarks;
 use futures::FutureExt;
+use slices::take_front;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -46,31 +47,6 @@ const GROWTH_BYTES: u64 = 1 << 20;
 /// would alternate on the disk, and every rebuild, drain and scrub would seek for each step.
 const SHARD_GROWTH_BYTES: u64 = (4 << 20) + crate::format::SHARD_HEADER_BYTES as u64;
 const AMPLE_BYTES: u64 = 2 << 30;
-
-/// A hasher without random state: the simulator needs equal runs. Keys are names of our own making.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct FixedHasher(u64);
-
-impl std::hash::Hasher for FixedHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-    fn write(&mut self, bytes: &[u8]) {
-        for &byte in bytes {
-            self.write_u64(byte.into());
-        }
-    }
-    fn write_u8(&mut self, value: u8) {
-        self.write_u64(value.into());
-    }
-    fn write_u32(&mut self, value: u32) {
-        self.write_u64(value.into());
-    }
-    fn write_u64(&mut self, value: u64) {
-        self.0 = (self.0.rotate_left(5) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.0 ^= self.0 >> 29;
-    }
-}
 
 /// What changes under one short lock.
 pub(crate) struct Inner {
@@ -139,9 +115,9 @@ pub(crate) struct Device {
     pub(crate) progress: Notify,
     /// Held while shards change hands: from the log record to the index and the free map, so that what is freed is what
     /// was taken out, once. Only tasks of the node hold it.
-    pub(crate) tenancy: AsyncMutex<()>,
+    pub(crate) shard_lock: AsyncMutex<()>,
     pub(crate) garbage_policy: OnceLock<Arc<dyn GarbagePolicy>>,
-    pub(crate) kept: Mutex<Option<Kept>>,
+    pub(crate) kept: xsan_env::Mutex<Option<Kept>>,
     pub(crate) disk: Arc<dyn Disk>,
     /// The disk is being told what is free.
     pub(crate) discards: AtomicBool,
@@ -287,7 +263,6 @@ impl Device {
             closed_below: BTreeMap::new(),
             places: Places::default(),
             watermarks,
-
             locations,
             unlogged: Vec::new(),
             index_changes: 0,
@@ -310,9 +285,9 @@ impl Device {
             running_index_calls: Arc::default(),
             backlog: Backlog::new(!inner.shards.is_exact()),
             progress: Notify::new(),
-            tenancy: AsyncMutex::new(()),
+            shard_lock: AsyncMutex::new(()),
             garbage_policy: OnceLock::new(),
-            kept: Mutex::default(),
+            kept: xsan_env::Mutex::default(),
             disk,
             discards: AtomicBool::new(false),
             scheduler: Scheduler::new(env),
@@ -376,7 +351,7 @@ impl Device {
     /// Space for `bytes`, as far as they may take it.
     pub(crate) fn take_space(
         inner: &mut Inner,
-        tenant: Tenant,
+        usage: Usage,
         bytes: u64,
         room: Room,
     ) -> Result<Vec<Extent>, NodeError> {
@@ -388,7 +363,7 @@ impl Device {
             inner.reclaim_for(bytes + kept);
             return Err(NodeError::NoSpace);
         }
-        inner.space.take(bytes, tenant).ok_or(NodeError::NoSpace)
+        inner.space.take(bytes, usage).ok_or(NodeError::NoSpace)
     }
 
     /// Space for something that grows from `reserved` to `end` by an append at `offset`.
@@ -397,7 +372,7 @@ impl Device {
     /// gap, though: that may as well be an append that comes late, when what it belongs to was sealed.
     pub(crate) fn grow(
         inner: &mut Inner,
-        tenant: Tenant,
+        usage: Usage,
         reserved: u64,
         offset: u64,
         end: u64,
@@ -409,9 +384,9 @@ impl Device {
         if reserved == 0 && offset > 0 {
             return Err(NodeError::NoSpace);
         }
-        if tenant == Tenant::Shard
+        if usage == Usage::Shard
             && inner.space.free_bytes() > AMPLE_BYTES
-            && let Some(extents) = inner.space.take((end - reserved).max(SHARD_GROWTH_BYTES), tenant)
+            && let Some(extents) = inner.space.take((end - reserved).max(SHARD_GROWTH_BYTES), usage)
         {
             return Ok(extents);
         }
@@ -419,7 +394,7 @@ impl Device {
             Room::Free => GROWTH_BYTES,
             Room::Reserve => 0,
         };
-        Self::take_space(inner, tenant, (end - reserved).max(ahead), room)
+        Self::take_space(inner, usage, (end - reserved).max(ahead), room)
     }
 
     /// Starts writes of `data` (concatenated) over device ranges; the writes run whether or not the future is polled.
@@ -445,30 +420,17 @@ impl Device {
         count(&self.counters.device_writes, ranges.len() as u64);
         count(&self.counters.device_write_bytes, total);
         self.flush_in_time(total);
-        let mut writes = Vec::with_capacity(ranges.len());
-        if let [range] = ranges {
-            writes.push(match <[Buf; 1]>::try_from(data) {
+        let writes = if let [range] = ranges {
+            vec![match <[Buf; 1]>::try_from(data) {
                 Ok([one]) => self.disk.write(range.offset, one),
                 Err(many) => self.disk.write_vectored(range.offset, many),
-            });
+            }]
         } else {
-            let mut rest = data.into_iter();
-            let mut current: Option<Buf> = None;
-            for range in ranges {
-                let mut pieces = Vec::new();
-                let mut left = range.bytes as usize;
-                while left > 0 {
-                    let Some(piece) = current.take().or_else(|| rest.next()) else { break };
-                    let here = piece.len().min(left);
-                    if here < piece.len() {
-                        current = Some(piece.slice(here..));
-                    }
-                    left -= here;
-                    pieces.push(piece.slice(..here));
-                }
-                writes.push(self.disk.write_vectored(range.offset, pieces));
-            }
-        }
+            let mut rest = VecDeque::from(data);
+            let write =
+                |range: &Extent| self.disk.write_vectored(range.offset, take_front(&mut rest, range.bytes as usize));
+            ranges.iter().map(write).collect()
+        };
         let (device, began, requests) = (Arc::clone(self), self.env.now(), ranges.len());
         let guest = (issuer == Issuer::Guest).then(|| self.scheduler.guest_begins(began, total));
         async move {
@@ -501,17 +463,25 @@ impl Device {
         let _watch = self.unanswered.watch(self.env.now());
         count(&self.counters.log_frames, 1);
         count(&self.counters.device_writes, log.copies().count() as u64);
+        if !self.append_frame(log, records, &[]).await? {
+            return Err(self.fail("a log write", &std::io::ErrorKind::StorageFull.into()));
+        }
+        Ok(())
+    }
+
+    /// Appends a frame, in a new half if necessary. `false`: even that has no space for it.
+    async fn append_frame(&self, log: &mut Log, records: &[LogRecord], trailer: &[u8]) -> Result<bool, NodeError> {
         let failed = |error: std::io::Error| self.fail("a log write", &error);
         // All frames of a half have the same padding.
         let is_outdated = log.superblock.sector < self.sector();
-        if is_outdated || !log.append(records.to_vec(), self.stable().frames).await.map_err(failed)? {
+        let mut is_written =
+            !is_outdated && log.append(records, trailer, self.stable().frames).await.map_err(failed)?;
+        if !is_written {
             self.flip(log, records).await?;
-            if !log.append(records.to_vec(), self.stable().frames).await.map_err(failed)? {
-                return Err(failed(std::io::ErrorKind::StorageFull.into()));
-            }
+            is_written = log.append(records, trailer, self.stable().frames).await.map_err(failed)?;
         }
         self.lock().watermarks.log_written(log.position());
-        Ok(())
+        Ok(is_written)
     }
 
     /// Notes a record for the log whose effect is in the state already. The caller commits (nothing more) afterwards.
@@ -519,10 +489,30 @@ impl Device {
         inner.unlogged.push(record);
     }
 
-    /// Writes what waits for the log, as a task: growing something must not depend on who polls its append.
-    pub(crate) fn commit_unlogged(self: &Arc<Self>) -> NodeResult<()> {
-        let device = Arc::clone(self);
-        spawned(&self.env, async move { device.commit(Vec::new()).await.map(|_| ()) })
+    /// Completes an append to a replica or an open shard, even if its caller is dropped. `account` runs under the lock when `write`
+    /// has ended, and returns the contiguous length.
+    pub(crate) fn finish_append(
+        self: &Arc<Self>,
+        write: impl Future<Output = Result<(), NodeError>> + Send + 'static,
+        awaits_log: bool,
+        account: impl FnOnce(&mut Inner, Result<(), NodeError>) -> Result<u64, NodeError> + Send + 'static,
+    ) -> NodeResult<u64> {
+        // The reservation must be in the log before the bytes in it count. As a task, that does not depend on who polls the append.
+        let logged = awaits_log.then(|| {
+            let device = Arc::clone(self);
+            spawned(&self.env, async move { device.commit(Vec::new()).await.map(drop) })
+        });
+        let (device, running) = (Arc::clone(self), Running::new(self));
+        finishing(&self.env, async move {
+            let _running = running;
+            let mut stored = write.await;
+            if let Some(logged) = logged {
+                stored = stored.and(logged.await);
+            }
+            let outcome = account(&mut device.lock(), stored);
+            device.progress.notify_waiters();
+            outcome
+        })
     }
 
     /// The shard index shows what was committed.

@@ -47,7 +47,7 @@ pub enum NodeOpenError {
         "device {0} lacks writes that it had flushed: it is an older copy, or the end of its log is damaged; nothing was changed"
     )]
     Outdated(DeviceId),
-    /// Two tenants claim one place: the shard index is damaged.
+    /// Two allocations claim one place: the shard index is damaged.
     #[error("device {device}: two allocations overlap at byte {offset}; nothing was changed: see `xsan debug device`")]
     Overlap {
         /// Which.

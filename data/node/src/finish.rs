@@ -1,23 +1,29 @@
 //! Calls that run to their end even if nobody waits: a device write under way must be accounted for before its place can
 //! be given to somebody else.
 
+use futures::FutureExt;
 use futures::future::{Either, select};
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::future::poll_fn;
+use std::mem::DropGuard;
+use std::task::{Poll, ready};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_wire::node::NodeError;
 
-/// Runs `inner` on as a task if this is dropped before it is done.
-pub(crate) struct Finish<T: Send + 'static> {
-    env: Env,
-    inner: Option<BoxFuture<'static, T>>,
-}
-
-impl<T: Send + 'static> Finish<T> {
-    pub(crate) fn boxed(env: &Env, inner: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
-        Box::pin(Self { env: env.clone(), inner: Some(Box::pin(inner)) })
-    }
+/// Continues `call` as a task if the result is dropped before it is done.
+pub(crate) fn finishing<T: Send + 'static>(
+    env: &Env,
+    call: impl Future<Output = T> + Send + 'static,
+) -> BoxFuture<'static, T> {
+    let env = env.clone();
+    let mut unfinished = DropGuard::new(Some(Box::pin(call)), move |call| {
+        drop(call.map(|call| env.spawn("node-finish", call.map(drop))));
+    });
+    Box::pin(poll_fn(move |context| {
+        let output = ready!(unfinished.as_mut().expect("not polled after its end").poll_unpin(context));
+        *unfinished = None;
+        Poll::Ready(output)
+    }))
 }
 
 /// Runs `call` as a task of its own. For everything that takes the log's lock or leads a flush: a caller that does not
@@ -50,27 +56,4 @@ pub(crate) fn spawned_while_wanted<T: Send + 'static>(
         let _wanted = wanted;
         outcome.await
     })
-}
-
-impl<T: Send + 'static> Future for Finish<T> {
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let inner = self.inner.as_mut().expect("not polled after its end");
-        let polled = inner.as_mut().poll(context);
-        if polled.is_ready() {
-            self.inner = None;
-        }
-        polled
-    }
-}
-
-impl<T: Send + 'static> Drop for Finish<T> {
-    fn drop(&mut self) {
-        if let Some(inner) = self.inner.take() {
-            drop(self.env.spawn("node-finish", async move {
-                let _ = inner.await;
-            }));
-        }
-    }
 }

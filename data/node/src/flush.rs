@@ -5,7 +5,6 @@ use crate::device::{Device, Running};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::oneshot;
-use xsan_env::Moment;
 use xsan_wire::node::NodeError;
 
 /// A device is flushed when it was given so much, though nobody asks for it yet.
@@ -18,19 +17,9 @@ const RESTS_TIMES: u32 = 4;
 #[derive(Debug, Default)]
 pub(crate) struct Unflushed {
     bytes: AtomicU64,
-    /// A [`Moment`].
+    /// A [`Moment`](xsan_env::Moment).
     rests_until: AtomicU64,
     is_flushing: AtomicBool,
-}
-
-impl Unflushed {
-    fn flush_begins(&self) {
-        self.bytes.store(0, Ordering::Relaxed);
-    }
-
-    fn flush_ended(&self, began: Moment, now: Moment) {
-        self.rests_until.store(now.after(now.since(began) * RESTS_TIMES).0, Ordering::Relaxed);
-    }
 }
 
 impl Device {
@@ -105,10 +94,10 @@ impl Device {
         count(&self.counters.device_flushes, 1);
         let began = self.env.now();
         let _watch = self.unanswered.watch(began);
-        self.unflushed.flush_begins();
+        self.unflushed.bytes.store(0, Ordering::Relaxed);
         let flushed = self.disk.flush().await;
         let ended = self.env.now();
-        self.unflushed.flush_ended(began, ended);
+        self.unflushed.rests_until.store(ended.after(ended.since(began) * RESTS_TIMES).0, Ordering::Relaxed);
         count_time(&self.counters.device_flush_micros, began, ended, 1);
         flushed.map_err(|error| self.fail("a flush", &error))?;
         self.note_stable(position);

@@ -1,13 +1,16 @@
 //! Bytes of a device: superblock, log frames, shard headers. Specified in docs/format/device.md.
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xsan_types::bytes::{u16_at, u32_at, u64_at};
 use xsan_types::{
     ClusterId, DeviceId, Incarnation, NodeId, SealedSegment, SegmentName, SetId, ShardId, VolumeId, crc32c,
 };
 
+/// Bytes of a superblock, and of the headers of shards and metadata copies.
+pub(crate) const BLOCK_BYTES: usize = 4096;
 /// Bytes of a superblock copy.
-pub const SUPERBLOCK_BYTES: usize = 4096;
+pub const SUPERBLOCK_BYTES: usize = BLOCK_BYTES;
 /// Where the two copies lie.
 pub const SUPERBLOCK_OFFSETS: [u64; 2] = [0, 64 << 10];
 /// Where the log region starts.
@@ -15,7 +18,7 @@ pub const LOG_OFFSET: u64 = 1 << 20;
 /// Allocation unit of the extent area.
 pub const UNIT: u64 = 16 << 10;
 /// Bytes of a shard header, before the shard's bytes.
-pub const SHARD_HEADER_BYTES: usize = 4096;
+pub const SHARD_HEADER_BYTES: usize = BLOCK_BYTES;
 /// Smallest device.
 pub const DEVICE_BYTES_MIN: u64 = 64 << 20;
 /// The format written.
@@ -96,16 +99,7 @@ impl Superblock {
     }
 
     pub(crate) fn encode_with(&self, has_mirror: bool) -> Vec<u8> {
-        let payload = postcard::to_vec(self).unwrap_or_default();
-        let mut out = vec![0; SUPERBLOCK_BYTES];
-        out[..8].copy_from_slice(&SUPERBLOCK_MAGIC);
-        out[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
-        out[10] = if has_mirror { MIRRORED } else { 0 };
-        out[12..16].copy_from_slice(&(payload.len() as u32).to_le_bytes());
-        out[16..16 + payload.len()].copy_from_slice(&payload);
-        let crc = crc32c(&out[..SUPERBLOCK_BYTES - 4]);
-        out[SUPERBLOCK_BYTES - 4..].copy_from_slice(&crc.0.to_le_bytes());
-        out
+        encode_block(&SUPERBLOCK_MAGIC, if has_mirror { MIRRORED } else { 0 }, self)
     }
 
     /// Reads a copy.
@@ -113,21 +107,36 @@ impl Superblock {
     /// # Errors
     /// [`Unreadable`].
     pub fn decode(bytes: &[u8]) -> Result<Self, Unreadable> {
-        let bytes = bytes.get(..SUPERBLOCK_BYTES).ok_or(Unreadable::Damaged)?;
-        if bytes.get(..8) != Some(&SUPERBLOCK_MAGIC[..]) {
-            return Err(Unreadable::Absent);
-        }
-        let version = u16_at(bytes, 8).ok_or(Unreadable::Damaged)?;
-        if version != FORMAT_VERSION {
-            return Err(Unreadable::Version(version));
-        }
-        if u32_at(bytes, SUPERBLOCK_BYTES - 4) != Some(crc32c(&bytes[..SUPERBLOCK_BYTES - 4]).0) {
-            return Err(Unreadable::Damaged);
-        }
-        let length = u32_at(bytes, 12).ok_or(Unreadable::Damaged)? as usize;
-        let payload = bytes.get(16..).and_then(|rest| rest.get(..length)).ok_or(Unreadable::Damaged)?;
-        postcard::from_bytes(payload).map_err(|_| Unreadable::Damaged)
+        decode_block(bytes, &SUPERBLOCK_MAGIC)
     }
+}
+
+/// Encodes a block: magic, version, flags and length in the first 16 bytes, then the value, and a checksum at the end.
+pub(crate) fn encode_block(magic: &[u8], flags: u8, value: &impl Serialize) -> Vec<u8> {
+    let payload = postcard::to_vec(value).unwrap_or_default();
+    let mut block = [magic, &FORMAT_VERSION.to_le_bytes(), &[flags, 0], &(payload.len() as u32).to_le_bytes()].concat();
+    block.resize(BLOCK_BYTES, 0);
+    block[16..16 + payload.len()].copy_from_slice(&payload);
+    let crc = crc32c(&block[..BLOCK_BYTES - 4]);
+    block[BLOCK_BYTES - 4..].copy_from_slice(&crc.0.to_le_bytes());
+    block
+}
+
+/// Decodes the block at the start of `bytes`. Another version is reported whatever its checksum.
+pub(crate) fn decode_block<T: DeserializeOwned>(bytes: &[u8], magic: &[u8]) -> Result<T, Unreadable> {
+    let block = bytes.get(..BLOCK_BYTES).ok_or(Unreadable::Damaged)?;
+    let fields = block.strip_prefix(magic).ok_or(Unreadable::Absent)?;
+    if let Some(version) = u16_at(fields, 0).filter(|version| *version != FORMAT_VERSION) {
+        return Err(Unreadable::Version(version));
+    }
+    let payload = u32_at(fields, 4).and_then(|length| block[16..].get(..length as usize));
+    let payload = payload.filter(|_| has_checksum(block)).ok_or(Unreadable::Damaged)?;
+    postcard::from_bytes(payload).map_err(|_| Unreadable::Damaged)
+}
+
+/// Whether a block ends with the checksum of its other bytes.
+pub(crate) fn has_checksum(block: &[u8]) -> bool {
+    block.split_last_chunk().is_some_and(|(body, crc)| crc32c(body).0 == u32::from_le_bytes(*crc))
 }
 
 /// Why bytes are not what was looked for.
@@ -226,15 +235,7 @@ pub const SHARD_EXTENTS_MAX: usize = 300;
 impl ShardEntry {
     /// The header that makes the shard explain itself (the index can be rebuilt from headers).
     pub fn header(&self, device: DeviceId, shard: ShardId) -> Vec<u8> {
-        let payload = postcard::to_vec(&(device, shard, self)).unwrap_or_default();
-        let mut out = vec![0; SHARD_HEADER_BYTES];
-        out[..4].copy_from_slice(&SHARD_MAGIC);
-        out[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
-        out[8..12].copy_from_slice(&(payload.len() as u32).to_le_bytes());
-        out[16..16 + payload.len()].copy_from_slice(&payload);
-        let crc = crc32c(&out[..SHARD_HEADER_BYTES - 4]);
-        out[SHARD_HEADER_BYTES - 4..].copy_from_slice(&crc.0.to_le_bytes());
-        out
+        encode_block(&SHARD_MAGIC, 0, &(device, shard, self))
     }
 
     /// Reads a header found at `offset` of `device`.
@@ -242,22 +243,7 @@ impl ShardEntry {
     /// # Errors
     /// [`Unreadable`]; a header that lies at another place than it says is absent there.
     pub fn parse_header(bytes: &[u8], device: DeviceId, offset: u64) -> Result<(ShardId, Self), Unreadable> {
-        let bytes = bytes.get(..SHARD_HEADER_BYTES).ok_or(Unreadable::Damaged)?;
-        if bytes.get(..4) != Some(&SHARD_MAGIC[..]) {
-            return Err(Unreadable::Absent);
-        }
-        match u16_at(bytes, 4) {
-            Some(FORMAT_VERSION) => {}
-            Some(version) => return Err(Unreadable::Version(version)),
-            None => return Err(Unreadable::Damaged),
-        }
-        if u32_at(bytes, SHARD_HEADER_BYTES - 4) != Some(crc32c(&bytes[..SHARD_HEADER_BYTES - 4]).0) {
-            return Err(Unreadable::Damaged);
-        }
-        let length = u32_at(bytes, 8).ok_or(Unreadable::Damaged)? as usize;
-        let payload = bytes.get(16..).and_then(|rest| rest.get(..length)).ok_or(Unreadable::Damaged)?;
-        let (at, shard, entry): (DeviceId, ShardId, Self) =
-            postcard::from_bytes(payload).map_err(|_| Unreadable::Damaged)?;
+        let (at, shard, entry): (DeviceId, ShardId, Self) = decode_block(bytes, &SHARD_MAGIC)?;
         let here = at == device && entry.extents.first().is_some_and(|extent| extent.offset == offset);
         if here { Ok((shard, entry)) } else { Err(Unreadable::Absent) }
     }

@@ -1,9 +1,9 @@
 //! Journal members on one device (P3-P6, P10).
 
-use crate::allocator::Tenant;
+use crate::allocator::Usage;
 use crate::counters::count;
-use crate::device::{Device, Inner, Running};
-use crate::finish::{Finish, spawned};
+use crate::device::{Device, Inner};
+use crate::finish::spawned;
 use crate::format::{LogRecord, ReplicaId};
 use crate::sharing::Append;
 use crate::state::{Member, map_range, sets_of};
@@ -120,7 +120,7 @@ impl Device {
                 // A repeat of what is there.
                 return Ok(Box::pin(async move { Ok(contiguous) }));
             }
-            let grown = Self::grow(&mut inner, Tenant::Replica, reserved, offset, end, room)?;
+            let grown = Self::grow(&mut inner, Usage::Replica, reserved, offset, end, room)?;
             let member = self.live(&mut inner, at)?;
             let replica = member.replicas.entry(segment).or_default();
             replica.grow(grown.clone());
@@ -143,46 +143,21 @@ impl Device {
             Either::Left(queued) => Either::Left(queued),
             Either::Right((ranges, data)) => Either::Right(self.start_write(&ranges, vec![data])),
         };
-        // The reservation must be in the log before the bytes in it count.
-        let logged = awaits_log.then(|| self.commit_unlogged());
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        Ok(Finish::boxed(&self.env, async move {
-            let _running = running;
-            let written = write.await;
-            let logged = match logged {
-                Some(logged) => logged.await,
-                None => Ok(()),
-            };
-            let mut inner = device.lock();
-            if let Entry::Occupied(mut appends) = inner.appending.entry(id) {
+        Ok(self.finish_append(write, awaits_log, move |Inner { appending, state, watermarks, .. }, stored| {
+            if let Entry::Occupied(mut appends) = appending.entry(id) {
                 *appends.get_mut() -= 1;
                 if *appends.get() == 0 {
                     appends.remove();
                 }
             }
-            let member = inner.state.members.get_mut(&(volume, set));
-            let outcome = match member {
-                None => Err(NodeError::Closed),
-                Some(member) => {
-                    member.in_flight -= 1;
-                    match (written, logged, member.replicas.get_mut(&segment)) {
-                        (Ok(()), Ok(()), Some(replica)) => {
-                            replica.complete(offset, end);
-                            Ok(replica.contiguous)
-                        }
-                        (Ok(()), Ok(()), None) => Err(NodeError::NotFound),
-                        (Err(error), _, _) | (_, Err(error), _) => Err(error),
-                    }
-                }
-            };
-            if let Ok(length) = outcome {
-                let Inner { watermarks, state, .. } = &mut *inner;
-                watermarks.appended(state, set, segment, length);
-            }
-            drop(inner);
-            device.progress.notify_waiters();
-            outcome
+            let member = state.members.get_mut(&(volume, set)).ok_or(NodeError::Closed)?;
+            member.in_flight -= 1;
+            stored?;
+            let replica = member.replicas.get_mut(&segment).ok_or(NodeError::NotFound)?;
+            replica.complete(offset, end);
+            let length = replica.contiguous;
+            watermarks.appended(state, set, segment, length);
+            Ok(length)
         }))
     }
 

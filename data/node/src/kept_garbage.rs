@@ -36,16 +36,12 @@ impl Device {
     /// Runs `change` if the device keeps garbage, and sees to the release.
     fn if_kept<T>(self: &Arc<Self>, change: impl FnOnce(&mut Kept, &dyn GarbagePolicy) -> T) -> Option<T> {
         let policy = self.garbage_policy.get().filter(|policy| policy.keeps())?;
-        let (last_allocation, mut kept) = (self.lock().allocation, self.kept());
+        let (last_allocation, mut kept) = (self.lock().allocation, self.kept.lock());
         let kept = kept.get_or_insert_with(|| {
             drop(self.env.spawn("kept garbage", release(self.env.clone(), Arc::downgrade(self))));
             Kept { last_allocation, segments: BTreeSet::new(), registers: BTreeMap::new() }
         });
         Some(change(kept, &**policy))
-    }
-
-    fn kept(&self) -> std::sync::MutexGuard<'_, Option<Kept>> {
-        self.kept.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     pub(crate) fn keeps_garbage(&self) -> bool {
@@ -94,7 +90,7 @@ async fn release(env: Env, device: Weak<Device>) {
             None => return,
         }
     };
-    let Some(Kept { segments, registers, .. }) = device.kept().take() else { return };
+    let Some(Kept { segments, registers, .. }) = device.kept.lock().take() else { return };
     for view in registers.into_values() {
         let _ = device.registered(view).await;
     }

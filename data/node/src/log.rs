@@ -163,18 +163,11 @@ impl Log {
         }
     }
 
-    /// Writes records as one frame. `false`: the half is full, the caller flips first.
-    pub(crate) async fn append(&mut self, records: Vec<LogRecord>, flushed: u64) -> io::Result<bool> {
-        let sb = &self.superblock;
-        let bytes = Frame { sequence: self.sequence, flushed, records }.encode(sb.device, sb.log_epoch, sb.sector);
-        self.write(&bytes).await
-    }
-
-    /// As [`Log::append`], for a stop record.
-    pub(crate) async fn append_stop(&mut self, stop: &StopRecord, flushed: u64) -> io::Result<bool> {
-        let (sb, frame) = (&self.superblock, Frame { sequence: self.sequence, flushed, records: Vec::new() });
-        let bytes = frame.encode_with(sb.device, sb.log_epoch, sb.sector, &stop.encode());
-        self.write(&bytes).await
+    /// Writes records and a trailer as one frame. `false`: the half is full, the caller flips first.
+    pub(crate) async fn append(&mut self, records: &[LogRecord], trailer: &[u8], flushed: u64) -> io::Result<bool> {
+        let Superblock { device, log_epoch, sector, .. } = self.superblock;
+        let frame = Frame { sequence: self.sequence, flushed, records: records.to_vec() };
+        self.write(&frame.encode_with(device, log_epoch, sector, trailer)).await
     }
 
     async fn write(&mut self, bytes: &[u8]) -> io::Result<bool> {

@@ -12,13 +12,14 @@ use crate::metadata_copy::CopyWriter;
 use crate::places::Assignment;
 use crate::shard_index::progress::OpenProgress;
 use crate::shard_index::{LocationMemory, ShardIndex};
+use crate::shards::sealed_info;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
-use xsan_env::{Buf, BufPool, Disk, Env};
+use xsan_env::{Buf, BufPool, Disk, Env, RwLock};
 use xsan_types::{
     Appended, ClosedMember, ClusterId, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, NodeId,
     PoolId, RegisterView, SealedSegment, SegmentName, SetId, ShardId, VolumeId,
@@ -205,13 +206,13 @@ impl Node {
         device.unverified.store(!is_verified, Ordering::Relaxed);
         let id = device.id;
         // Held over both: a map that comes meanwhile reaches it either way.
-        let map = self.map.read().unwrap_or_else(PoisonError::into_inner);
+        let map = self.map.read();
         match &*map {
             Some(map) => device.set_map(Arc::clone(map), config.shares_writes),
             None if config.awaits_map => device.await_map(),
             None => {}
         }
-        let mut devices = self.devices.write().unwrap_or_else(PoisonError::into_inner);
+        let mut devices = self.devices.write();
         if devices.contains_key(&id) {
             return Err(NodeOpenError::AlreadyOpen(id));
         }
@@ -237,12 +238,12 @@ impl Node {
         let device = self.device(device)?;
         device.check_alive()?;
         let page = device.index_call(move |index| index.page(after, limit)).await?.into_iter();
-        Ok(page.map(|(shard, entry)| ShardInfo { shard, bytes: entry.bytes, hash: entry.hash, open: false }).collect())
+        Ok(page.map(sealed_info).collect())
     }
 
     /// Lets a device go: calls to it are refused from now on.
     pub async fn remove_device(&self, id: DeviceId) {
-        let removed = self.devices.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        let removed = self.devices.write().remove(&id);
         if let Some(device) = removed {
             self.has_removed.store(true, Ordering::Relaxed);
             device.dead.store(true, Ordering::Release);
@@ -253,18 +254,18 @@ impl Node {
     }
 
     fn all(&self) -> Vec<Arc<Device>> {
-        self.devices.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.devices.read().values().cloned().collect()
     }
 
     /// The devices that are open.
     pub fn device_ids(&self) -> Vec<DeviceId> {
-        self.devices.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+        self.devices.read().keys().copied().collect()
     }
 
     /// The open devices, if all of them show that this is the first process since the host lost power (docs/design/writes.md#power-cuts).
     /// Otherwise none.
     pub fn devices_after_power_loss(&self) -> Vec<(DeviceId, Incarnation)> {
-        let devices = self.devices.read().unwrap_or_else(PoisonError::into_inner);
+        let devices = self.devices.read();
         let restarted = devices.values().map(|device| device.has_lost_power.then_some((device.id, device.incarnation)));
         restarted.collect::<Option<_>>().unwrap_or_default()
     }
@@ -306,7 +307,7 @@ impl Node {
 
     /// Tells the node whose positions are whose; older maps than the one it knows change nothing.
     pub fn set_map(&self, map: &Arc<dyn Assignment>) {
-        let mut known = self.map.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.map.write();
         if known.as_ref().is_none_or(|known| known.epoch() <= map.epoch()) {
             *known = Some(Arc::clone(map));
         }
@@ -554,9 +555,9 @@ impl Node {
 
     /// A device that is not open here may hold anything, and return with it: that it knows nothing is said of one that was given up only.
     pub(crate) fn device(&self, id: DeviceId) -> Result<Arc<Device>, NodeError> {
-        let found = self.devices.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned();
+        let found = self.devices.read().get(&id).cloned();
         found.ok_or_else(|| {
-            let map = self.map.read().unwrap_or_else(PoisonError::into_inner);
+            let map = self.map.read();
             let is_given_up = map.as_ref().is_some_and(|map| map.is_given_up(id));
             if is_given_up { NodeError::NotFound } else { NodeError::DeviceFailed }
         })
@@ -693,10 +694,7 @@ impl NodeApi for Node {
     }
 
     fn shard_info(&self, device: DeviceId, shard: ShardId) -> NodeResult<ShardInfo> {
-        self.on(device, |device| {
-            let device = Arc::clone(device);
-            Box::pin(async move { device.shard_info(shard).await })
-        })
+        self.on(device, |device| Box::pin(Arc::clone(device).shard_info(shard)))
     }
 
     fn verify_shard(&self, device: DeviceId, shard: ShardId) -> NodeResult<()> {

@@ -23,17 +23,6 @@ pub trait Assignment: Send + Sync + 'static {
     /// Whether somebody has said that the device is to be done without: what it held and cannot give is lost.
     fn is_given_up(&self, device: DeviceId) -> bool;
 
-    /// Whether all hosts accept a journal member that has larger sectors than the one that it replaces
-    /// (docs/design/writes.md#physical-sectors).
-    fn allows_physical_sectors(&self) -> bool {
-        false
-    }
-
-    /// Whether all hosts can open a device on which volumes share writes (docs/design/writes.md#shared-device-writes).
-    fn allows_shared_writes(&self) -> bool {
-        false
-    }
-
     /// The pools whose rebuilds and moves are not throttled (docs/design/scheduling.md#the-device-scheduler).
     fn unthrottled_pools(&self) -> BTreeSet<PoolId> {
         BTreeSet::new()
@@ -97,13 +86,13 @@ impl Device {
 
     /// From here on puts of positions that are others' are refused.
     pub(crate) fn set_map(&self, map: Arc<dyn Assignment>, shares_writes: bool) {
-        if map.allows_physical_sectors() && self.disk.physical_sector() > 512 {
+        if self.disk.physical_sector() > 512 {
             self.sector.store(4096, Ordering::Relaxed);
         }
         let unthrottled_pools = map.unthrottled_pools();
         let mut inner = self.lock();
         inner.places.unthrottled_pools = unthrottled_pools;
-        inner.sharing.is_allowed |= shares_writes && map.allows_shared_writes();
+        inner.sharing.is_allowed = shares_writes;
         if inner.places.map.as_ref().is_none_or(|known| known.epoch() < map.epoch()) {
             inner.places.map = Some(map);
         }

@@ -1,9 +1,8 @@
 //! Batches of background puts. Puts that write their log records and flush together cost a hard disk one seek to its log.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 
 /// A batch is complete with so many puts.
 pub(crate) const PUTS_MAX: usize = 8;
@@ -26,12 +25,8 @@ pub(crate) struct Step(Mutex<State>);
 pub(crate) struct InStep<'a>(&'a Step);
 
 impl Step {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn begin(&self) -> InStep<'_> {
-        self.state().running += 1;
+        self.0.lock().running += 1;
         InStep(self)
     }
 }
@@ -40,17 +35,17 @@ impl InStep<'_> {
     /// Ends the step, and waits until the batch is complete or no other put is in the step.
     pub(crate) async fn finish(self, env: &Env) {
         let (step, (sender, released)) = (self.0, oneshot::channel());
-        step.state().waiting.push(sender);
+        step.0.lock().waiting.push(sender);
         drop(self);
         if env.timeout(WAIT_MAX, released).await.is_none() {
-            step.state().waiting.clear();
+            step.0.lock().waiting.clear();
         }
     }
 }
 
 impl Drop for InStep<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state();
+        let mut state = self.0.0.lock();
         state.running -= 1;
         if state.running == 0 || state.waiting.len() >= PUTS_MAX {
             state.waiting.clear();

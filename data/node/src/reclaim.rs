@@ -18,7 +18,8 @@ pub(crate) struct Reclaim {
     /// For refused allocations, which have only the lock.
     device: Weak<Device>,
     is_running: bool,
-    is_stopped: bool,
+    /// The device is being closed, so the task ends after its current step.
+    pub(crate) is_stopped: bool,
     /// Free bytes that a refused allocation needs.
     wanted_bytes: u64,
     /// Ranges of a replica that are being written.
@@ -28,16 +29,6 @@ pub(crate) struct Reclaim {
 }
 
 impl Reclaim {
-    /// Ends the task after its current step.
-    pub(crate) fn stop(&mut self) {
-        self.is_stopped = true;
-    }
-
-    /// Whether the device is being closed.
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.is_stopped
-    }
-
     /// Keeps a freed extent back if it is being written. Returns whether it did.
     pub(crate) fn defers(&mut self, freed: Extent) -> bool {
         let overlaps =

@@ -14,12 +14,13 @@ pub(crate) use guests::GuestRequest;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use guests::Guests;
-use queue::{CallId, Queue, Slice, Step};
+use queue::{CallId, Queue, Step};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::mem::DropGuard;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex};
 use xsan_types::PoolId;
 use xsan_wire::node::{NodeError, Priority};
 
@@ -75,28 +76,9 @@ pub(crate) struct Scheduler {
     guests: Arc<Guests>,
 }
 
-/// A call in the queue. It leaves when this is dropped.
-struct Queued<'a> {
-    scheduler: &'a Scheduler,
-    id: CallId,
-}
-
-/// A slice on the disk. It ends when this is dropped.
-struct Slot<'a> {
-    scheduler: &'a Scheduler,
-    slice: Slice,
-}
-
-/// No background read begins while this lives.
-pub(crate) struct ReadHold<'a>(&'a Scheduler);
-
 impl Scheduler {
     pub(crate) fn new(env: &Env) -> Self {
         Self { env: env.clone(), state: Mutex::default(), guests: Arc::default() }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A guest's request goes to the disk.
@@ -106,15 +88,24 @@ impl Scheduler {
 
     /// The pools whose rebuild was recently held back for guests.
     pub(crate) fn throttled_pools(&self) -> Vec<PoolId> {
-        let (mut state, now) = (self.state(), self.env.now());
+        let (mut state, now) = (self.state.lock(), self.env.now());
         state.throttled.retain(|_, at| now.since(*at) < THROTTLED_FOR);
         state.throttled.keys().copied().collect()
     }
 
-    /// A put is being made stable.
-    pub(crate) fn hold_reads(&self) -> ReadHold<'_> {
-        self.state().queue.hold_reads();
-        ReadHold(self)
+    /// A put is being made stable. No background read begins until the result is dropped.
+    pub(crate) fn hold_reads(&self) -> impl Drop {
+        self.state.lock().queue.hold_reads();
+        self.on_drop(|state| state.queue.release_reads())
+    }
+
+    /// When the result is dropped, applies `release` and wakes the call that is next.
+    fn on_drop(&self, release: impl FnOnce(&mut State)) -> impl Drop {
+        DropGuard::new(release, |release| {
+            let mut state = self.state.lock();
+            release(&mut state);
+            state.wake_next(None);
+        })
     }
 
     /// Serves a call of `bytes`. `start` gets the offset and length of each slice, in order; `finish` gets the offset and the
@@ -132,17 +123,22 @@ impl Scheduler {
         flush: impl Future<Output = Result<(), NodeError>>,
     ) -> Result<(), NodeError> {
         let woken = Arc::new(Notify::new());
-        let call = {
-            let mut state = self.state();
+        let id = {
+            let mut state = self.state.lock();
             let id = state.queue.push(work.priority, direction, bytes);
             state.wakers.insert(id, Arc::clone(&woken));
-            Queued { scheduler: self, id }
+            id
         };
+        let _queued = self.on_drop(move |state| {
+            state.queue.remove(id);
+            state.wakers.remove(&id);
+        });
         let (mut running, mut outcome) = (FuturesUnordered::new(), Ok(()));
         loop {
-            let is_held = match self.step(call.id, work) {
+            let is_held = match self.step(id, work) {
                 Step::Start(slice) => {
-                    let (slot, io) = (Slot { scheduler: self, slice }, start(slice.offset, slice.bytes));
+                    let slot = self.on_drop(move |state| state.queue.end(slice, self.env.now(), &self.guests));
+                    let io = start(slice.offset, slice.bytes);
                     running.push(async move {
                         let _slot = slot;
                         (slice.offset, io.await)
@@ -160,7 +156,7 @@ impl Scheduler {
                     Ok(value) => finish(offset, value),
                     Err(error) => {
                         outcome = outcome.and(Err(error));
-                        self.state().queue.remove(call.id);
+                        self.state.lock().queue.remove(id);
                     }
                 },
                 () = woken.notified() => {}
@@ -168,42 +164,17 @@ impl Scheduler {
             }
         }
         outcome?;
-        let must_flush = self.state().queue.must_flush(call.id);
+        let must_flush = self.state.lock().queue.must_flush(id);
         if must_flush { flush.await } else { Ok(()) }
     }
 
     fn step(&self, id: CallId, work: Work) -> Step {
-        let (mut state, now) = (self.state(), self.env.now());
+        let (mut state, now) = (self.state.lock(), self.env.now());
         let step = state.queue.step(id, now, &self.guests);
         if let (Step::Held, Some(pool)) = (step, work.rebuilds) {
             state.throttled.insert(pool, now);
         }
         state.wake_next(Some(id));
         step
-    }
-}
-
-impl Drop for ReadHold<'_> {
-    fn drop(&mut self) {
-        let mut state = self.0.state();
-        state.queue.release_reads();
-        state.wake_next(None);
-    }
-}
-
-impl Drop for Queued<'_> {
-    fn drop(&mut self) {
-        let mut state = self.scheduler.state();
-        state.queue.remove(self.id);
-        state.wakers.remove(&self.id);
-        state.wake_next(None);
-    }
-}
-
-impl Drop for Slot<'_> {
-    fn drop(&mut self) {
-        let mut state = self.scheduler.state();
-        state.queue.end(self.slice, self.scheduler.env.now(), &self.scheduler.guests);
-        state.wake_next(None);
     }
 }

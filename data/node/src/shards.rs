@@ -1,9 +1,9 @@
 //! Shards and open shards on one device (P6, P7, P9).
 
-use crate::allocator::Tenant;
+use crate::allocator::Usage;
 use crate::counters::count;
-use crate::device::{Device, Running};
-use crate::finish::{Finish, spawned_while_wanted};
+use crate::device::Device;
+use crate::finish::spawned_while_wanted;
 use crate::format::{Extent, LogRecord, SHARD_EXTENTS_MAX, SHARD_HEADER_BYTES, ShardEntry, UNIT};
 use crate::places::Put;
 use crate::scheduler::{SLICE_BYTES, Work};
@@ -21,6 +21,11 @@ const VERIFY_BYTES: u64 = 4 << 20;
 type Calls<T> = Result<T, NodeError>;
 /// Entries of the index. A request may name a shard twice, and its space is freed once.
 type Found = BTreeMap<ShardId, ShardEntry>;
+
+/// What callers learn of an entry of the index.
+pub(crate) fn sealed_info((shard, entry): (ShardId, ShardEntry)) -> ShardInfo {
+    ShardInfo { shard, bytes: entry.bytes, hash: entry.hash, open: false }
+}
 
 impl Device {
     pub(crate) fn put_shard(self: &Arc<Self>, request: PutShard, priority: Priority) -> NodeResult<()> {
@@ -40,7 +45,7 @@ impl Device {
             {
                 // The call that put it may still be waiting for its flush.
                 device.flush().await?;
-                let _tenancy = device.tenancy.lock().await;
+                let _shard_lock = device.shard_lock.lock().await;
                 if device.locate(request.shard).await?.is_some_and(|now| now.allocation == known.allocation) {
                     return Ok(());
                 }
@@ -80,7 +85,7 @@ impl Device {
         let logging = (priority != Priority::Writes).then(|| self.logging_puts.begin());
         let hold = (logging.is_some() && entry.bytes > SLICE_BYTES).then(|| self.scheduler.hold_reads());
         let (committed, replaced) = {
-            let _tenancy = self.tenancy.lock().await;
+            let _shard_lock = self.shard_lock.lock().await;
             let volume = shard.segment.volume;
             let deleted = self.lock().closed_below.get(&volume).is_some_and(|below| below.0 == u64::MAX);
             if deleted {
@@ -97,7 +102,7 @@ impl Device {
         drop(hold);
         self.give_back(&replaced);
         self.give_back(&committed.freed);
-        let _tenancy = self.tenancy.lock().await;
+        let _shard_lock = self.shard_lock.lock().await;
         if !self.is_unindexed(&committed) {
             // Freed or replaced meanwhile, and its space given back.
             return Ok(());
@@ -164,7 +169,7 @@ impl Device {
             device.check_writable()?;
             {
                 // Until the write is done the place must stay this shard's.
-                let _tenancy = device.tenancy.lock().await;
+                let _shard_lock = device.shard_lock.lock().await;
                 let entry = device.locate(shard).await?.ok_or(NodeError::NotFound)?;
                 count(&device.counters.corrupt_found, 1);
                 let ranges = Self::shard_ranges(&entry, offset, data.len() as u64)?;
@@ -187,7 +192,7 @@ impl Device {
             }
             {
                 // Until the write is done the place must stay this shard's.
-                let _tenancy = device.tenancy.lock().await;
+                let _shard_lock = device.shard_lock.lock().await;
                 if device.locate(shard).await? != Some(entry) {
                     return Ok(false);
                 }
@@ -199,16 +204,12 @@ impl Device {
         })
     }
 
-    pub(crate) async fn shard_info(self: &Arc<Self>, shard: ShardId) -> Calls<ShardInfo> {
+    pub(crate) async fn shard_info(self: Arc<Self>, shard: ShardId) -> Calls<ShardInfo> {
         self.check_alive()?;
         if let Some(open) = self.lock().state.open_shards.get(&shard) {
             return Ok(self.open_info(shard, open));
         }
-        match self.locate(shard).await? {
-            Some(entry) => Ok(ShardInfo { shard, bytes: entry.bytes, hash: entry.hash, open: false }),
-
-            None => Err(self.absent(shard)),
-        }
+        Ok(sealed_info((shard, self.locate(shard).await?.ok_or_else(|| self.absent(shard))?)))
     }
 
     fn open_info(&self, shard: ShardId, open: &OpenShard) -> ShardInfo {
@@ -279,7 +280,7 @@ impl Device {
     pub(crate) fn delete_segments(self: &Arc<Self>, mut segments: Vec<SegmentName>) -> NodeResult<()> {
         self.spawn_call(|device| async move {
             device.check_writable()?;
-            let _tenancy = device.tenancy.lock().await;
+            let _shard_lock = device.shard_lock.lock().await;
             {
                 // Segments whose rows are still being written are left alone: the owner asks again, or its next
                 // generation does.
@@ -322,7 +323,7 @@ impl Device {
         })
     }
 
-    /// Takes entries out of the index and frees their space; the caller holds the tenancy and found them under it. The log
+    /// Takes entries out of the index and frees their space; the caller holds the shard lock and found them under it. The log
     /// record stands before the space can be given to somebody else: log frames are written in order, and a later flush
     /// covers the earlier ones.
     async fn drop_entries(self: &Arc<Self>, found: Found) -> Calls<()> {
@@ -359,7 +360,7 @@ impl Device {
             }
             verified?;
             // What is being freed now is gone when this is answered.
-            let _tenancy = device.tenancy.lock().await;
+            let _shard_lock = device.shard_lock.lock().await;
             if device.locate(request.shard).await?.is_none_or(|now| now.allocation != known.allocation) {
                 return Err(NodeError::NotFound);
             }
@@ -377,7 +378,7 @@ impl Device {
         self.spawn_call(|device| async move {
             device.check_writable()?;
             // Puts look again for what they found under the same lock.
-            let _tenancy = device.tenancy.lock().await;
+            let _shard_lock = device.shard_lock.lock().await;
             device.lock().places.check_newest(epoch)?;
             if device.keeps_garbage() {
                 return Err(NodeError::Unavailable);
@@ -425,7 +426,7 @@ impl Device {
                 && !shards.any(|(shard, open)| shard.segment.volume == volume && open.in_flight > 0)
         })
         .await;
-        let _tenancy = self.tenancy.lock().await;
+        let _shard_lock = self.shard_lock.lock().await;
         let mut page = self.index_call(move |index| index.volume_page(volume, None, 1024)).await?;
         let holds = {
             let inner = self.lock();
@@ -468,13 +469,7 @@ impl Device {
             open.retain(|info| found.last().is_some_and(|(last, _)| info.shard < *last));
         }
         open.retain(|info| found.binary_search_by_key(&info.shard, |(shard, _)| *shard).is_err());
-        let info = |(shard, entry): (ShardId, ShardEntry)| ShardInfo {
-            shard,
-            bytes: entry.bytes,
-            hash: entry.hash,
-            open: false,
-        };
-        open.extend(found.into_iter().map(info));
+        open.extend(found.into_iter().map(sealed_info));
         open.sort_unstable_by_key(|info| info.shard);
         open.truncate(limit as usize);
         Ok(open)
@@ -528,7 +523,7 @@ impl Device {
                 }
             };
             // Appends come in order of rows and may overlap in time.
-            let grown = Self::grow(&mut inner, Tenant::Shard, reserved, offset, HEADER + end, room)?;
+            let grown = Self::grow(&mut inner, Usage::Shard, reserved, offset, HEADER + end, room)?;
             let fresh = OpenShard {
                 boot: self.boot,
                 incarnation,
@@ -550,34 +545,12 @@ impl Device {
             }
             (ranges, awaits_log)
         };
-        let write = self.start_write(&ranges, data);
-        let logged = awaits_log.then(|| self.commit_unlogged());
-        let device = Arc::clone(self);
-        let running = Running::new(self);
-        Ok(Finish::boxed(&self.env, async move {
-            let _running = running;
-            let written = write.await;
-            let logged = match logged {
-                Some(logged) => logged.await,
-                None => Ok(()),
-            };
-            let mut inner = device.lock();
-            let outcome = match inner.state.open_shards.get_mut(&shard) {
-                None => Err(NodeError::NotFound),
-                Some(open) => {
-                    open.in_flight -= 1;
-                    match (written, logged) {
-                        (Ok(()), Ok(())) => {
-                            open.space.complete(HEADER + offset, HEADER + end);
-                            Ok(open.space.contiguous - HEADER)
-                        }
-                        (Err(error), _) | (_, Err(error)) => Err(error),
-                    }
-                }
-            };
-            drop(inner);
-            device.progress.notify_waiters();
-            outcome
+        Ok(self.finish_append(self.start_write(&ranges, data), awaits_log, move |inner, stored| {
+            let open = inner.state.open_shards.get_mut(&shard).ok_or(NodeError::NotFound)?;
+            open.in_flight -= 1;
+            stored?;
+            open.space.complete(HEADER + offset, HEADER + end);
+            Ok(open.space.contiguous - HEADER)
         }))
     }
 

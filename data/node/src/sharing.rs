@@ -1,6 +1,6 @@
 //! Small appends of several volumes share one device write (docs/design/writes.md#shared-device-writes).
 
-use crate::allocator::{Tenant, sum};
+use crate::allocator::{Usage, sum};
 use crate::batch::{Batch, CHUNK_BYTES_MAX};
 use crate::counters::count;
 use crate::device::{Device, Inner, Running};
@@ -45,7 +45,7 @@ pub(crate) struct OpenChunk {
 
 /// The queue of a device, and the limits of its chunks.
 pub(crate) struct Sharing {
-    /// All hosts can read chunks.
+    /// Set with the first map, unless a benchmark has turned sharing off.
     pub(crate) is_allowed: bool,
     /// Bytes of the allocator that chunks have.
     pub(crate) held_bytes: u64,
@@ -204,7 +204,7 @@ impl Device {
     fn allocate_chunk(&self) -> Option<OpenChunk> {
         let mut inner = self.lock();
         let bytes = inner.allows_chunks(1).then_some(inner.sharing.chunk_bytes)?;
-        let extents = inner.space.take(bytes, Tenant::Replica)?;
+        let extents = inner.space.take(bytes, Usage::Replica)?;
         inner.sharing.held_bytes += sum(&extents);
         Some(OpenChunk { key: self.env.random_u128(), extents, used: 0 })
     }

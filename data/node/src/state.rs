@@ -1,6 +1,7 @@
 //! The state of a device in memory: members, replicas, open shards. Pure; rebuilt at open from the log.
 
-use crate::chunks::{Chunk, Chunks, total};
+use crate::allocator::sum;
+use crate::chunks::{Chunk, Chunks};
 use crate::format::{Extent, LogRecord, Piece, ReplicaId, ShardEntry};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -23,7 +24,7 @@ impl Growing {
     /// Bytes of its extents.
     #[must_use]
     pub fn reserved(&self) -> u64 {
-        total(&self.extents)
+        sum(&self.extents)
     }
 
     /// Counts everything below `contiguous` as complete.

@@ -11,7 +11,7 @@ impl Device {
     pub(crate) async fn close(self: &Arc<Self>) {
         {
             let mut inner = self.lock();
-            inner.reclaim.stop();
+            inner.reclaim.is_stopped = true;
             inner.state.members.values_mut().for_each(|member| member.closed = true);
         }
         self.quiesce().await;
@@ -35,16 +35,9 @@ impl Device {
             // The next start then has a current free map, and no records to replay.
             self.flip(&mut log, &[]).await?;
         }
-        let failed = |error: std::io::Error| self.fail("a log write", &error);
-        // All frames of a half have the same padding.
-        let is_outdated = log.superblock.sector < self.sector();
-        if is_outdated || !log.append_stop(&stop, self.stable().frames).await.map_err(failed)? {
-            self.flip(&mut log, &[]).await?;
-            if !log.append_stop(&stop, self.stable().frames).await.map_err(failed)? {
-                tracing::warn!(device = %self.id, "the device log has no space for the stop record");
-            }
+        if !self.append_frame(&mut log, &[], &stop.encode()).await? {
+            tracing::warn!(device = %self.id, "the device log has no space for the stop record");
         }
-        self.lock().watermarks.log_written(log.position());
         drop(log);
         self.flush().await
     }

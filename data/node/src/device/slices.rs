@@ -65,7 +65,7 @@ impl Device {
 }
 
 /// Removes the first `bytes` from `pieces`.
-fn take_front(pieces: &mut VecDeque<Buf>, mut bytes: usize) -> Vec<Buf> {
+pub(super) fn take_front(pieces: &mut VecDeque<Buf>, mut bytes: usize) -> Vec<Buf> {
     let mut front = Vec::new();
     while bytes > 0
         && let Some(piece) = pieces.pop_front()

@@ -1,12 +1,12 @@
 //! Bytes of the metadata copy: slot headers and frames. Specified in docs/format/metadata-copy.md.
 
-use crate::format::{Extent, Unreadable};
+use crate::format::{Extent, Unreadable, decode_block, encode_block, has_checksum};
 use serde::{Deserialize, Serialize};
-use xsan_types::bytes::{u16_at, u32_at, u64_at};
+use xsan_types::bytes::{u32_at, u64_at};
 use xsan_types::{DeviceId, crc32c};
 
 /// Size of a slot header, and the unit to which frames are padded.
-pub const BLOCK_BYTES: u64 = 4096;
+pub const BLOCK_BYTES: u64 = crate::format::BLOCK_BYTES as u64;
 /// Where the two slots start.
 pub const SLOT_OFFSETS: [u64; 2] = [128 << 10, 576 << 10];
 /// Size of a slot, including its header.
@@ -14,7 +14,6 @@ pub const SLOT_BYTES: u64 = 448 << 10;
 /// So many extents fit a header, wherever they lie.
 pub const EXTENTS_MAX: usize = 192;
 
-const VERSION: u16 = 1;
 const HEADER_MAGIC: &[u8; 8] = b"XSANCOPY";
 const FRAME_MAGIC: &[u8; 4] = b"XCPY";
 const FRAME_HEADER_BYTES: usize = 48;
@@ -39,14 +38,7 @@ pub struct Header {
 impl Header {
     /// Encodes the block. The header has at most [`EXTENTS_MAX`] extents.
     pub fn encode(&self) -> Vec<u8> {
-        let payload = postcard::to_vec(self).unwrap_or_default();
-        let length = (payload.len() as u32).to_le_bytes();
-        let flags = [u8::from(self.is_clean), 0];
-        let mut block = [&HEADER_MAGIC[..], &VERSION.to_le_bytes(), &flags, &length, &payload].concat();
-        block.resize(BLOCK_BYTES as usize - 4, 0);
-        let crc = crc32c(&block).0;
-        block.extend_from_slice(&crc.to_le_bytes());
-        block
+        encode_block(HEADER_MAGIC, self.is_clean.into(), self)
     }
 
     /// Decodes the block.
@@ -57,18 +49,10 @@ impl Header {
         if !block.starts_with(HEADER_MAGIC) {
             return Err(Unreadable::Absent);
         }
-        let (body, crc) = block.split_last_chunk::<4>().ok_or(Unreadable::Damaged)?;
-        if crc32c(body).0 != u32::from_le_bytes(*crc) {
-            return Err(Unreadable::Damaged);
-        }
-        match u16_at(body, 8).ok_or(Unreadable::Damaged)? {
-            VERSION => {}
-            version => return Err(Unreadable::Version(version)),
-        }
-        let length = u32_at(body, 12).ok_or(Unreadable::Damaged)? as usize;
-        let payload = body.get(16..).and_then(|rest| rest.get(..length)).ok_or(Unreadable::Damaged)?;
-        let header = postcard::from_bytes(payload).map_err(|_| Unreadable::Damaged)?;
-        Ok(Self { is_clean: body.get(10).is_some_and(|flags| flags & 1 != 0), ..header })
+        // First, so that damage to the version does not look like a newer format.
+        has_checksum(block).ok_or(Unreadable::Damaged)?;
+        let header = decode_block(block, HEADER_MAGIC)?;
+        Ok(Self { is_clean: block.get(10).is_some_and(|flags| flags & 1 != 0), ..header })
     }
 }
 

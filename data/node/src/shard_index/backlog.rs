@@ -1,6 +1,6 @@
 //! Writes that wait for free space until the shard index has been read (docs/design/disks.md#opening-large-disks).
 
-use crate::allocator::Tenant;
+use crate::allocator::Usage;
 use crate::device::Device;
 use crate::format::Extent;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,7 +58,7 @@ impl Device {
     /// Space for something that is written in one piece. It is refused only when all free space is known.
     pub(crate) async fn allocate(&self, bytes: u64, room: Room) -> Result<Vec<Extent>, NodeError> {
         let was_loading = self.backlog.is_loading();
-        let take = || Self::take_space(&mut self.lock(), Tenant::Shard, bytes, room);
+        let take = || Self::take_space(&mut self.lock(), Usage::Shard, bytes, room);
         match take() {
             Err(NodeError::NoSpace) if was_loading => {
                 self.wait_until(|| !self.backlog.is_loading()).await;

@@ -3,10 +3,9 @@
 //! Only what a read needs is kept: the length and the extents. The devices of a host share one limit, and each evicts its own
 //! entries with a clock.
 
-use crate::device::FixedHasher;
+use super::key_of;
 use crate::format::{Extent, ShardEntry, UNIT};
 use hashbrown::HashTable;
-use std::hash::{BuildHasher, BuildHasherDefault};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use xsan_types::{SegmentName, ShardId, ShardIndex};
@@ -100,8 +99,9 @@ fn unpack(packed: u64) -> Extent {
     Extent { offset: (packed >> LENGTH_BITS) * UNIT, bytes: packed % (1 << LENGTH_BITS) * UNIT }
 }
 
+/// It has no random state, because simulations must repeat.
 fn hash(shard: ShardId) -> u64 {
-    BuildHasherDefault::<FixedHasher>::default().hash_one(shard)
+    xxhash_rust::xxh3::xxh3_64(&key_of(shard))
 }
 
 fn partition_of(shard: ShardId) -> usize {

@@ -6,10 +6,10 @@ use crate::format::ShardEntry;
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use xsan_env::Env;
+use std::sync::Arc;
 use xsan_env::file::{read_file, write_file};
 use xsan_env::scratch::Scratch;
+use xsan_env::{Env, Mutex};
 use xsan_types::{ShardId, VolumeId};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -192,7 +192,7 @@ impl ShardIndex for FjallIndex {
     }
 
     fn persist(&self) -> IndexResult<()> {
-        let mut persisted = self.persisted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut persisted = self.persisted.lock();
         *persisted = persisted.saturating_add(1);
         insert(&self.marks, PERSISTED.as_bytes(), &persisted.to_le_bytes())?;
         self.database.persist(PersistMode::SyncAll).map_err(engine)?;

@@ -113,11 +113,11 @@ impl Device {
     async fn load_some(self: &Arc<Self>, opened_at: u64) -> bool {
         let _running = Running::new(self);
         // No shard is between its removal from the index and the release of its space while this is held.
-        let _tenancy = self.tenancy.lock().await;
+        let _shard_lock = self.shard_lock.lock().await;
         let entries = (self.index.free_map_threshold() / BACKGROUND_PAGES).clamp(1, PAGE as u64) as usize;
         let after = {
             let mut inner = self.lock();
-            if self.check_writable().is_err() || inner.reclaim.is_stopped() {
+            if self.check_writable().is_err() || inner.reclaim.is_stopped {
                 return false;
             }
             if inner.shards.is_exact() {

@@ -1,8 +1,8 @@
 //! The progress of the long steps of opening a device.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex};
 use xsan_types::DeviceId;
 
 /// The interval between messages. A step that ends sooner logs none.
@@ -29,7 +29,7 @@ pub struct OpenProgress(Arc<Mutex<Option<OpenStep>>>);
 impl OpenProgress {
     /// The latest step that has taken more than a second.
     pub fn step(&self) -> Option<OpenStep> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 
@@ -60,7 +60,7 @@ impl Progress {
         self.shown_at = now;
         let (percent, seconds_left) = estimate(done, self.total, now.since(self.began));
         let step = OpenStep { name: self.step, percent, seconds_left };
-        *self.shown.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(step);
+        *self.shown.0.lock() = Some(step);
         if now.since(self.logged) >= INTERVAL {
             self.logged = now;
             tracing::warn!(device = %self.device, step = self.step, percent, seconds_left, "the device is not ready yet");

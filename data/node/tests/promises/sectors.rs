@@ -1,10 +1,10 @@
 //! Disks with 512-byte logical and 4 KiB physical sectors (512e).
 
+use super::sharing::AnyMap;
 use super::*;
 use std::sync::atomic::{AtomicU64, Ordering};
 use xsan_env::{BufMut, Disk, Geometry, IoFuture};
 use xsan_node::Assignment;
-use xsan_types::{Epoch, ShardId};
 
 /// Counts the writes that cover only a part of a physical sector.
 pub(super) struct Emulated(Arc<dyn Disk>, AtomicU64);
@@ -20,23 +20,6 @@ impl Emulated {
 
     pub(super) fn take_partial_writes(&self) -> u64 {
         self.1.swap(0, Ordering::Relaxed)
-    }
-}
-
-struct Upgraded;
-
-impl Assignment for Upgraded {
-    fn epoch(&self) -> Epoch {
-        Epoch(0)
-    }
-    fn is_elsewhere(&self, _: DeviceId, _: ShardId) -> bool {
-        false
-    }
-    fn is_given_up(&self, _: DeviceId) -> bool {
-        false
-    }
-    fn allows_physical_sectors(&self) -> bool {
-        true
     }
 }
 
@@ -70,7 +53,7 @@ impl Disk for Emulated {
 }
 
 #[test]
-fn a_512e_disk_is_written_in_physical_sectors_once_all_hosts_allow_it() {
+fn a_512e_disk_is_written_in_physical_sectors_once_it_is_in_a_cluster() {
     run(|env| async move {
         let emulated = Emulated::new(&MemoryDisk::new(256 << 20, 512));
         let disk: Arc<dyn Disk> = emulated.clone();
@@ -83,14 +66,13 @@ fn a_512e_disk_is_written_in_physical_sectors_once_all_hosts_allow_it() {
         };
         let sector = async |node: &Node| node.devices().await.expect("listed")[0].sector;
 
-        // Owners of older releases would refuse a larger sector.
         let node = open().await;
         let at = member(&node).await.expect("created");
         assert_eq!(node.append(at, segment(1), 0, bytes(1, 512), Room::Free).await, Ok(512));
         assert_eq!(sector(&node).await, 512);
         assert!(emulated.take_partial_writes() > 0);
 
-        node.set_map(&(Arc::new(Upgraded) as Arc<dyn Assignment>));
+        node.set_map(&(Arc::new(AnyMap) as Arc<dyn Assignment>));
         assert_eq!(sector(&node).await, 4096);
         assert_eq!(node.append(at, segment(2), 0, bytes(2, 8192), Room::Free).await, Ok(8192));
         node.remove_device(DEVICE).await;

@@ -8,10 +8,10 @@ use xsan_node::format::{SUPERBLOCK_BYTES, Superblock};
 
 const RECORD: u64 = 4608;
 
-/// The map of a cluster that allows shared writes and physical sectors.
-pub(super) struct Upgraded;
+/// Shared writes and physical sectors begin with the first map.
+pub(super) struct AnyMap;
 
-impl Assignment for Upgraded {
+impl Assignment for AnyMap {
     fn epoch(&self) -> Epoch {
         Epoch(0)
     }
@@ -20,12 +20,6 @@ impl Assignment for Upgraded {
     }
     fn is_given_up(&self, _: DeviceId) -> bool {
         false
-    }
-    fn allows_physical_sectors(&self) -> bool {
-        true
-    }
-    fn allows_shared_writes(&self) -> bool {
-        true
     }
 }
 
@@ -44,7 +38,7 @@ struct Guests {
 
 impl Guests {
     async fn new(node: &Arc<Node>, volumes: u64, record_bytes: u64) -> Self {
-        node.set_map(&(Arc::new(Upgraded) as Arc<dyn Assignment>));
+        node.set_map(&(Arc::new(AnyMap) as Arc<dyn Assignment>));
         let create = async |volume| {
             let request = CreateMember { device: DEVICE, volume, set: set(1), manifest: Vec::new() };
             let incarnation = node.create_member(request).await.expect("created").incarnation;

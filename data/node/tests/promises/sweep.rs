@@ -1,7 +1,7 @@
 //! Makes each sector of a used disk unreadable in turn, for every path that opens or scans it.
 
 use super::bad_sectors::open_without_index;
-use super::sharing::Upgraded;
+use super::sharing::AnyMap;
 use super::*;
 use futures::future::try_join_all;
 use std::collections::BTreeSet;
@@ -28,7 +28,7 @@ async fn used(env: &Env, sector: u32) -> (Bench, Arc<Node>) {
     node.close().await;
     let node = bench.open(env).await;
     node.put_shard(shard(SHARDS[1])).await.unwrap();
-    node.set_map(&(Arc::new(Upgraded) as Arc<dyn Assignment>));
+    node.set_map(&(Arc::new(AnyMap) as Arc<dyn Assignment>));
     let mut members = Vec::new();
     for volume in JOURNALS.map(VolumeId) {
         let request = CreateMember { device: DEVICE, volume, set: set(1), manifest: (0..50).map(line).collect() };
