@@ -2,7 +2,7 @@
 
 use crate::fields::Fields;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{ApiError, Caller, DiskHealth, FORBIDDEN, Overview, RepositoryInfo, Role};
+use xsan_api::{ApiError, Caller, DeviceInfo, DiskHealth, FORBIDDEN, NodeStatus, Overview, Role, VolumeInfo};
 use xsan_env::Env;
 
 /// A request with its user, and the [`Overview`] that it dereferences to.
@@ -55,8 +55,20 @@ impl Context {
         self.disks.iter().find(|disk| disk.device == device)
     }
 
-    pub(crate) async fn repositories(&self) -> Result<Vec<RepositoryInfo>, ClientError> {
-        self.client.list_repositories().await
+    /// The volume that the field `volume` names.
+    pub(crate) fn selected_volume(&self) -> Result<&VolumeInfo, ApiError> {
+        self.status.volume(self.fields.text("volume"))
+    }
+
+    /// The node that the field `node` names.
+    pub(crate) fn selected_node(&self) -> Result<&NodeStatus, ApiError> {
+        self.status.node(self.fields.text("node"))
+    }
+
+    /// The device that the field `device` names, and its node.
+    pub(crate) fn selected_device(&self) -> Result<(&NodeStatus, &DeviceInfo), ApiError> {
+        let id = self.fields.text("device");
+        self.status.devices().find(|(_, device)| device.id == id).ok_or_else(|| ApiError::not_found("device", id))
     }
 
     pub(crate) fn pool_names(&self) -> Vec<String> {

@@ -175,7 +175,9 @@ impl Visit {
 
     fn conclude(&self, outcome: Outcome, command: &str, back: &str) -> Response {
         match outcome {
-            Outcome::Done { message, next } => self.redirect(&next, Slot::Notice, &format!("{message}\n{command}")),
+            Outcome::Done { message, next } => {
+                self.redirect(next.as_deref().unwrap_or(back), Slot::Notice, &format!("{message}\n{command}"))
+            }
             Outcome::Page { title, body } => {
                 respond(StatusCode::OK, layout::plain(&title, html! { (body) a.button.primary href=(back) { "Done" } }))
             }

@@ -9,9 +9,9 @@ use futures::channel::oneshot;
 use futures::future::Shared;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
-use xsan_env::{Env, lock};
+use xsan_env::{Env, Mutex};
 
 /// The hidden field that tells the renderings of a form apart.
 pub(crate) const FIELD: &str = "form";
@@ -29,7 +29,7 @@ pub(crate) struct Submissions(Arc<Mutex<BTreeMap<Key, Pending>>>);
 impl Submissions {
     /// The response to the first submission with this key. Its action continues when the browser drops it for the second.
     pub async fn once(&self, env: &Env, key: Key, action: impl Future<Output = Response> + Send + 'static) -> Response {
-        let pending = match lock(&self.0).entry(key) {
+        let pending = match self.0.lock().entry(key) {
             Entry::Occupied(first) => first.get().clone(),
             Entry::Vacant(place) => {
                 let ((sender, receiver), key) = (oneshot::channel(), place.key().clone());
@@ -38,7 +38,7 @@ impl Submissions {
                     let (head, body) = action.await.into_parts();
                     drop(sender.send((head, to_bytes(body, usize::MAX).await.unwrap_or_default())));
                     clock.sleep(KEPT_FOR).await;
-                    lock(&all.0).remove(&key);
+                    all.0.lock().remove(&key);
                 }));
                 place.insert(receiver.shared()).clone()
             }

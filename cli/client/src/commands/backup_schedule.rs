@@ -1,6 +1,6 @@
 //! `xsan backup schedule`: backups that the cluster runs (docs/use/backup-schedules.md).
 
-use super::arguments::{count, name, seconds, seconds_or_never};
+use super::arguments::{count, name, seconds, seconds_or_never, time_of_day};
 use super::output::{self, line};
 use super::{Failure, Output, refused};
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
@@ -161,12 +161,6 @@ fn absolute(text: &str) -> Result<String, String> {
 /// The daemon parses URLs, and explains mistakes such as `nas:/backups`.
 fn place(text: &str) -> Result<String, String> {
     if text.split('/').next().is_some_and(|first| first.contains(':')) { Ok(text.to_owned()) } else { absolute(text) }
-}
-
-fn time_of_day(text: &str) -> Result<u32, String> {
-    let number = |text: &str, limit| text.parse::<u32>().ok().filter(|number| *number < limit);
-    let time = text.trim().split_once(':').and_then(|(hour, minute)| number(hour, 24).zip(number(minute, 60)));
-    time.map(|(hour, minute)| hour * 3600 + minute * 60).ok_or_else(|| "expected a time from 00:00 to 23:59".to_owned())
 }
 
 pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Output) -> Result<(), Failure> {

@@ -1,32 +1,25 @@
 //! Who may open volumes.
 
-use super::plan::{Action, Command, Plan, Planned};
+use super::form::{Form, input};
+use super::plan::{Planned, actions};
 use super::selection::Selection;
 use super::volumes::is_in_use;
 use crate::context::Context;
 use crate::fields::invalid;
-use crate::view::form::{Input, checkbox, select};
-use crate::view::layout::Section;
-use maud::{Markup, html};
-use xsan_api::PageQuery;
+use maud::html;
 use xsan_api::client::ClientError;
 use xsan_api::text::names;
-use xsan_api::{DefaultAccess, Grant, Grantee, Role, SetDefaultAccess};
+use xsan_api::{DefaultAccess, Grant, Grantee, PageQuery, SetDefaultAccess};
 
-pub(crate) const ADD: Action =
-    Action::new("add-grant", "Grant access", Role::Admin, Section::Access, |cx| Box::pin(add(cx)));
-pub(crate) const REMOVE: Action =
-    Action::new("remove-grant", "Remove grant", Role::Admin, Section::Access, |cx| Box::pin(remove(cx)));
-pub(crate) const ADD_DEFAULT: Action =
-    Action::new("add-default-grant", "Add default grant", Role::Admin, Section::Access, |cx| Box::pin(add_default(cx)));
-pub(crate) const REMOVE_DEFAULT: Action =
-    Action::new("remove-default-grant", "Remove default grant", Role::Admin, Section::Access, |cx| {
-        Box::pin(remove_default(cx))
-    });
-pub(crate) const SET_DEFAULT: Action =
-    Action::new("set-default-access", "Change the default", Role::Admin, Section::Access, |cx| {
-        Box::pin(set_default(cx))
-    });
+actions! {
+    Access {
+        ADD = "add-grant", "Grant access", add_grant => add();
+        REMOVE = "remove-grant", "Remove grant", remove_grant => remove();
+        ADD_DEFAULT = "add-default-grant", "Add default grant", add_default_grant => add_default();
+        REMOVE_DEFAULT = "remove-default-grant", "Remove default grant", remove_default_grant => remove_default();
+        SET_DEFAULT = "set-default-access", "Change the default", set_default_access => set_default();
+    }
+}
 
 /// A grantee as the value of a field: the option of the command, a colon, and its value.
 pub(crate) fn field_of(grantee: &Grantee) -> String {
@@ -48,71 +41,67 @@ fn parse(field: &str) -> Result<Grantee, ClientError> {
     })
 }
 
-pub(super) fn with_grantee(command: Command, grantee: &Grantee) -> Command {
-    match grantee {
-        Grantee::Client { name } => command.option("client", name),
-        Grantee::Network { network } => command.required_option("network", network, "NETWORK"),
-        Grantee::Socket { user } => command.required_option("socket", user, "USER"),
-        Grantee::Local => command.flag("local", true),
+pub(super) fn add_to_command(form: &mut Form<'_>, grantee: &Grantee) {
+    match field_of(grantee).split_once(':') {
+        Some(("local", _)) | None => form.flag("local", true),
+        Some((option, "")) => form.option(option, [option.to_uppercase()]),
+        Some((option, value)) => form.option(option, [value]),
     }
 }
 
-async fn grant_form(cx: &Context) -> Result<(Markup, Grant), ClientError> {
-    let clients = cx.client.list_clients().await?;
-    let active = clients.iter().filter(|client| client.state == "active");
-    let of_clients: Vec<_> = active.map(|it| (format!("client:{}", it.name), format!("Client {}", it.name))).collect();
-    let mut options: Vec<(&str, &str)> =
-        of_clients.iter().map(|(value, text)| (value.as_str(), text.as_str())).collect();
+async fn ask_grant(cx: &Context, form: &mut Form<'_>) -> Result<Grant, ClientError> {
+    let active = cx.client.list_clients().await?.into_iter().filter(|client| client.state == "active");
+    let of_clients = Vec::from_iter(active.map(|it| (format!("client:{}", it.name), format!("Client {}", it.name))));
+    let mut options = Vec::from_iter(of_clients.iter().map(|(value, text)| (value.as_str(), text.as_str())));
     options.extend([
         ("local:", "All guests of the cluster's hosts"),
         ("network:", "A network"),
         ("socket:", "One user of the hosts"),
     ]);
-    let who = cx.fields.or("who", options[0].0);
-    let form = html! {
-        (select("who", "Admit", who, &options))
-        @if who == "network:" { (Input::required("value", "Network", "For example 10.0.5.0/24, or one address.").render(&cx.fields)) }
-        @if who == "socket:" { (Input::required("value", "User", "The volume gets its own socket, which belongs to this user.").render(&cx.fields)) }
-        (checkbox(&cx.fields, "read-only", "Refuse writes"))
-        p.muted { "A grant for a network or for local clients admits all tenants there. To admit a machine by its certificate, " a href="/actions/create-client" { "create a client" } " first." }
+    let who = form.select("who", "Admit", options[0].0, &options);
+    let field = match who.as_str() {
+        "network:" => Some(input("value", "Network", "For example 10.0.5.0/24, or one address.")),
+        "socket:" => Some(input("value", "User", "The volume gets its own socket, which belongs to this user.")),
+        _ => None,
     };
-    let value = if who.ends_with(':') { cx.fields.text("value") } else { "" };
-    Ok((form, Grant { grantee: parse(&format!("{who}{value}"))?, read_only: cx.fields.is_set("read-only") }))
+    let grantee = parse(&(who + &field.map_or_default(|field| form.required(field.omitted()))))?;
+    add_to_command(form, &grantee);
+    let read_only = form.checkbox("read-only", "Refuse writes");
+    form.show(html! { p.muted { "A grant for a network or for local clients admits all tenants there. To admit a machine by its certificate, " a href="/actions/create-client" { "create a client" } " first." } });
+    Ok(Grant { grantee, read_only })
 }
 
 async fn add(cx: &Context) -> Planned<'_> {
-    let (volumes, (form, grant)) = (Selection::of(cx)?, grant_form(cx).await?);
-    let mut open = Vec::new();
+    let (volumes, mut open) = (Selection::of(cx)?, Vec::new());
+    let mut form = Form::new(cx, format!("Grant access to {volumes}"), "grant add").of_each(&volumes.0);
+    let grant = ask_grant(cx, &mut form).await?;
     for name in &volumes.0 {
         if is_in_use(cx.status.volume(name)?) && !cx.client.list_grants(name).await?.restricted {
             open.push(*name);
         }
     }
-    let command = volumes.command(|name| {
-        with_grantee(Command::new("grant add").argument(name), &grant.grantee).flag("read-only", grant.read_only)
-    });
-    let plan = Plan::new(format!("Grant access to {volumes}"), form, command, volumes.back(), async move {
-        let grant = &grant;
-        volumes.each(|name| cx.client.add_grant(&name, grant)).await?;
+    if let Some(first) = open.first() {
+        form.loses(
+            first,
+            format!("The first grant of {} disconnects the guests that it does not admit.", names(&open)),
+        );
+    }
+    form.runs(async move {
+        volumes.each(|name| cx.client.add_grant(&name, &grant)).await?;
         Ok(format!("granted access to {volumes} for {}", grant.grantee))
-    });
-    let text = format!("The first grant of {} disconnects the guests that it does not admit.", names(&open));
-    Ok(if let Some(first) = open.first() { plan.losing(first, text) } else { plan })
+    })
 }
 
 async fn remove(cx: &Context) -> Planned<'_> {
-    let (volume, grantee) = (cx.status.volume(cx.fields.text("volume"))?, parse(cx.fields.text("grantee"))?);
+    let (volume, grantee) = (cx.selected_volume()?, parse(cx.fields.text("grantee"))?);
     let name = &volume.name;
-    let form =
-        html! { p { "The volume will no longer admit " (grantee) ". It stays restricted, even without any grant." } };
-    let command = with_grantee(Command::new("grant remove").argument(name), &grantee);
-    let plan =
-        Plan::new(format!("Remove a grant of {name}"), form, command, super::volumes::page_of(name), async move {
-            cx.client.remove_grant(name, &grantee).await?;
-            Ok(format!("removed the grant of volume {name} for {grantee}"))
-        });
-    let text = "The volume is in use. Guests that depend on this grant lose their disk at once.";
-    Ok(if is_in_use(volume) { plan.losing(name, text.to_owned()) } else { plan })
+    let mut form = Form::new(cx, format!("Remove a grant of {name}"), "grant remove").of(name);
+    form.text(&format!("The volume will no longer admit {grantee}. It stays restricted, even without any grant."));
+    add_to_command(&mut form, &grantee);
+    if is_in_use(volume) {
+        form.loses(name, "The volume is in use. Guests that depend on this grant lose their disk at once.");
+    }
+    form.sends(cx.client.remove_grant(name, &grantee), format!("removed the grant of volume {name} for {grantee}"))
 }
 
 /// The scope and the name of the selected pool or policy.
@@ -125,58 +114,47 @@ fn target(cx: &Context) -> (&'static str, &str) {
 }
 
 async fn add_default(cx: &Context) -> Planned<'_> {
-    let ((scope, name), (form, grant)) = (target(cx), grant_form(cx).await?);
-    let command = with_grantee(Command::new("grant defaults add").option(scope, name), &grant.grantee);
-    let form = html! { p { "Its new volumes get this grant, whoever creates them. Existing volumes are not changed." } (form) };
-    Ok(Plan::new(
-        format!("Add a default grant to {scope} {name}"),
-        form,
-        command.flag("read-only", grant.read_only),
-        "/access",
-        async move {
-            cx.client.add_default_grant(scope, name, &grant).await?;
-            Ok(format!("new volumes of {scope} {name} admit {}", grant.grantee))
-        },
-    ))
+    let (scope, name) = target(cx);
+    let mut form = Form::new(cx, format!("Add a default grant to {scope} {name}"), "grant defaults add");
+    form.option(scope, [name]);
+    form.text("Its new volumes get this grant, whoever creates them. Existing volumes are not changed.");
+    let grant = ask_grant(cx, &mut form).await?;
+    let done = format!("new volumes of {scope} {name} admit {}", grant.grantee);
+    form.sends(cx.client.add_default_grant(scope, name, &grant), done)
 }
 
 async fn remove_default(cx: &Context) -> Planned<'_> {
     let ((scope, name), grantee) = (target(cx), parse(cx.fields.text("grantee"))?);
-    let command = with_grantee(Command::new("grant defaults remove").option(scope, name), &grantee);
-    let form = html! { p { "Existing volumes keep their grant for " (grantee) "." } };
-    Ok(Plan::new(format!("Remove a default grant of {scope} {name}"), form, command, "/access", async move {
-        cx.client.remove_default_grant(scope, name, &grantee).await?;
-        Ok(format!("new volumes of {scope} {name} no longer admit {grantee}"))
-    }))
+    let mut form = Form::new(cx, format!("Remove a default grant of {scope} {name}"), "grant defaults remove");
+    form.option(scope, [name]);
+    add_to_command(&mut form, &grantee);
+    form.text(&format!("Existing volumes keep their grant for {grantee}."));
+    let done = format!("new volumes of {scope} {name} no longer admit {grantee}");
+    form.sends(cx.client.remove_default_grant(scope, name, &grantee), done)
 }
 
 async fn set_default(cx: &Context) -> Planned<'_> {
-    let (word, default, text) = if cx.fields.text("id") == "allow" {
+    let (word, default) = match cx.fields.text("id") {
+        "allow" => ("allow", DefaultAccess::Allow),
+        _ => ("deny", DefaultAccess::Deny),
+    };
+    let mut form = Form::new(cx, format!("Set the default access to {word}"), "grant default").of(word);
+    form.text(
+        "The default applies to volumes that have never had a grant. With deny, only root on the hosts can open them.",
+    );
+    if default == DefaultAccess::Allow {
         if !cx.client.list_tenants().query(&PageQuery::first()).await?.is_empty() {
             return Err(invalid("the default must stay deny while there are tenants", ""));
         }
-        (
-            "allow",
-            DefaultAccess::Allow,
-            Some("All guests of the hosts can read and write the volumes that have never had a grant.".to_owned()),
-        )
+        form.loses(word, "All guests of the hosts can read and write the volumes that have never had a grant.");
     } else {
         let access = cx.client.list_access().await?;
         let open = access.volumes.iter().filter(|it| !it.restricted).map(|it| it.volume.as_str());
         let in_use: Vec<&str> = open.filter(|name| cx.status.volume(name).is_ok_and(is_in_use)).collect();
-        let text = format!("Volumes without grants are in use: {}. Their guests are disconnected.", names(&in_use));
-        ("deny", DefaultAccess::Deny, (!in_use.is_empty()).then_some(text))
-    };
-    let form = html! { p { "The default applies to volumes that have never had a grant. With deny, only root on the hosts can open them." } };
-    let plan = Plan::new(
-        format!("Set the default access to {word}"),
-        form,
-        Command::new("grant default").argument(word),
-        "/access",
-        async move {
-            cx.client.set_default_access(&SetDefaultAccess { default }).await?;
-            Ok(format!("the default is {word}"))
-        },
-    );
-    Ok(text.into_iter().fold(plan, |plan, text| plan.losing(word, text)))
+        if !in_use.is_empty() {
+            let in_use = names(&in_use);
+            form.loses(word, format!("Volumes without grants are in use: {in_use}. Their guests are disconnected."));
+        }
+    }
+    form.sends(cx.client.set_default_access(&SetDefaultAccess { default }), format!("the default is {word}"))
 }

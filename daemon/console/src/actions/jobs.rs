@@ -1,48 +1,31 @@
 //! Starting, pausing and canceling background work.
 
-use super::plan::{Action, Command, Plan, Planned, plain_action};
+use super::form::Form;
+use super::plan::{Planned, actions};
 use crate::context::Context;
 use crate::fields::invalid;
-use crate::view::layout::Section;
-use maud::html;
 use xsan_api::{JobKind, PauseJob, Role};
 
-pub(crate) const SCRUB: Action =
-    Action::new("start-scrub", "Start scrub", Role::Operator, Section::Jobs, |cx| Box::pin(scrub(cx)));
-pub(crate) const PAUSE: Action =
-    Action::new("pause-job", "Pause", Role::Operator, Section::Jobs, |cx| Box::pin(pause(cx, true)));
-pub(crate) const RESUME: Action =
-    Action::new("resume-job", "Resume", Role::Operator, Section::Jobs, |cx| Box::pin(pause(cx, false)));
-pub(crate) const CANCEL: Action =
-    Action::new("cancel-job", "Cancel job", Role::Operator, Section::Jobs, |cx| Box::pin(cancel(cx)));
-pub(crate) const DISMISS: Action = plain_action!(
-    "dismiss-job",
-    "Dismiss job",
-    dismiss_job,
-    Jobs,
-    Plain {
-        field: "id",
-        title: "Dismiss a failed job",
-        command: "job dismiss",
-        effect: Effect::Harmless(
-            "Health no longer reports the failure. The job is not repeated, and stays in the history."
-        ),
-        done: "the job is no longer reported as a problem",
+actions! {
+    Jobs {
+        SCRUB = "start-scrub", "Start scrub", start_scrub => scrub();
+        PAUSE = "pause-job", "Pause", pause_job => pause(true);
+        RESUME = "resume-job", "Resume", pause_job => pause(false);
+        CANCEL = "cancel-job", "Cancel job", cancel_job => cancel();
+        DISMISS = "dismiss-job", "Dismiss job", dismiss_job => dismiss();
     }
-);
-
-const JOBS: &str = "/jobs";
+}
 
 async fn scrub(cx: &Context) -> Planned<'_> {
-    let form = html! { p { "All nodes verify and repair their disks, more slowly while guests need them. An admin's scrub also reads the cold tiers, for which an S3 provider may charge." } };
-    Ok(Plan::new("Start a scrub", form, Command::new("scrub start"), JOBS, async move {
-        let silent = cx.client.start_scrub().await?.silent;
-        Ok(if silent.is_empty() {
-            "scrub started".to_owned()
-        } else {
-            format!("scrub started except on {}", silent.join(", "))
-        })
-    }))
+    let mut form = Form::new(cx, "Start a scrub", "scrub start");
+    form.text(
+        "All nodes verify and repair their disks, more slowly while guests need them. An admin's scrub also reads the cold \
+         tiers, for which an S3 provider may charge.",
+    );
+    form.runs(async {
+        let silent = cx.client.start_scrub().await?.silent.join(", ");
+        Ok(if silent.is_empty() { "scrub started".to_owned() } else { format!("scrub started except on {silent}") })
+    })
 }
 
 async fn pause(cx: &Context, paused: bool) -> Planned<'_> {
@@ -56,16 +39,11 @@ async fn pause(cx: &Context, paused: bool) -> Planned<'_> {
         _ => ("scrubbing", "Damage on the disks is found only by reads until you resume it."),
     };
     let (title, verb) = if paused { ("Pause", "pause") } else { ("Resume", "resume") };
-    Ok(Plan::new(
-        format!("{title} {noun}"),
-        html! { @if paused { p { (effect) } } },
-        Command::new("job").argument(verb).argument(job),
-        JOBS,
-        async move {
-            cx.client.pause_job(job, &PauseJob { paused }).await?;
-            Ok(format!("{noun} {verb}d"))
-        },
-    ))
+    let mut form = Form::new(cx, format!("{title} {noun}"), "job").of(verb).of(job);
+    if paused {
+        form.text(effect);
+    }
+    form.sends(cx.client.pause_job(job, &PauseJob { paused }), format!("{noun} {verb}d"))
 }
 
 async fn cancel(cx: &Context) -> Planned<'_> {
@@ -83,9 +61,15 @@ async fn cancel(cx: &Context) -> Planned<'_> {
             "The cluster rebalances data back onto the disks."
         }
     };
-    let title = format!("Cancel the {} of {}", job.kind.in_text(), job.subject);
-    Ok(Plan::new(title, html! { p { (effect) } }, Command::new("job cancel").argument(&job.id), JOBS, async move {
-        cx.client.cancel_job(&job.id).await?;
-        Ok("the job is stopping".to_owned())
-    }))
+    let mut form =
+        Form::new(cx, format!("Cancel the {} of {}", job.kind.in_text(), job.subject), "job cancel").of(&job.id);
+    form.text(effect);
+    form.sends(cx.client.cancel_job(&job.id), "the job is stopping".to_owned())
+}
+
+async fn dismiss(cx: &Context) -> Planned<'_> {
+    let id = cx.fields.text("id");
+    let mut form = Form::new(cx, "Dismiss a failed job", "job dismiss").of(id);
+    form.text("Health no longer reports the failure. The job is not repeated, and stays in the history.");
+    form.sends(cx.client.dismiss_job(id), "the job is no longer reported as a problem".to_owned())
 }

@@ -1,64 +1,56 @@
 //! Adding, removing and stopping hosts, and the classes of their disks.
 
-use super::plan::{Action, Command, Outcome, Plan, Planned};
+use super::form::{Form, input};
+use super::plan::{Outcome, Planned, actions};
 use crate::context::Context;
 use crate::fields::invalid;
-use crate::view::form::{Input, checkbox};
-use crate::view::layout::Section;
 use crate::view::widgets::command;
 use crate::view::words;
 use maud::html;
-use xsan_api::RemoveNodeQuery;
-use xsan_api::{ApiError, AtRisk, ConfirmedHistory, CreateToken, Role, SetDeviceClass, ShutDown};
+use xsan_api::{AtRisk, ConfirmedHistory, CreateToken, RemoveNodeQuery, SetDeviceClass, ShutDown, command};
 
-pub(crate) const ADD: Action = Action::new("add-host", "Add host", Role::Admin, Section::Hosts, |cx| Box::pin(add(cx)));
-pub(crate) const REMOVE: Action =
-    Action::new("remove-host", "Remove host", Role::Admin, Section::Hosts, |cx| Box::pin(remove(cx)));
-pub(crate) const SET_CLASS: Action =
-    Action::new("set-disk-class", "Set class", Role::Admin, Section::Hosts, |cx| Box::pin(set_class(cx)));
-pub(crate) const SHUT_DOWN: Action =
-    Action::new("shut-down", "Shut down cluster", Role::Admin, Section::Hosts, |cx| Box::pin(shut_down(cx)));
-pub(crate) const CONFIRM_HISTORY: Action =
-    Action::new("confirm-history", "Confirm history", Role::Admin, Section::Hosts, |cx| Box::pin(confirm_history(cx)));
+actions! {
+    Hosts {
+        ADD = "add-host", "Add host", create_join_token => add();
+        REMOVE = "remove-host", "Remove host", remove_node => remove();
+        SET_CLASS = "set-disk-class", "Set class", set_device_class => set_class();
+        SHUT_DOWN = "shut-down", "Shut down cluster", shut_down => shut_down();
+        CONFIRM_HISTORY = "confirm-history", "Confirm history", confirm_history => confirm_history();
+    }
+}
 
 async fn add(cx: &Context) -> Planned<'_> {
     let Some(own) = &cx.node else {
         return Err(invalid("the nodes of this cluster share one process", "to add hosts, use `xsan dev --processes`"));
     };
-    let (input, peer) = (&cx.fields, &cx.status.node(own)?.address);
-    Ok(Plan {
-        title: "Add a host".to_owned(),
-        form: html! {
-            p { "Install XSAN on the new host first. The next page shows the command to run there." }
-            (Input::required("disk", "Its first disk", "A blank disk of the new host, for example /dev/sdb. You can add others here later.").render(input))
-            (Input::optional("rack", "Rack", "For pools that keep their shards in different racks.").render(input))
-            @if cx.status.nodes.iter().all(|node| !node.witness) { (checkbox(input, "witness", "It is the witness of two hosts: it votes, but serves no volumes")) }
-        },
-        loss: None,
-        command: Command::new("cluster token").option("minutes", "60").option("uses", "1"),
-        back: "/hosts".to_owned(),
-        run: Box::pin(async move {
-            let token = cx.client.create_join_token(&CreateToken { seconds: 3600, uses: 1 }).await?;
-            let join = Command::new("node join")
-                .argument(&token.token)
-                .option("peer", peer)
-                .option("device", input.text("disk"));
-            let join = join.option("rack", input.text("rack")).flag("witness", input.is_set("witness"));
-            let body = html! {
-                p { "Run this as root on the new host within one hour. Keep it secret: it admits any one machine." }
-                (command(&join.text()))
-                @if !input.is_set("witness") {
-                    p { "If the cluster has a key, copy it there and set " code { "key_file" } " in its " code { "xsan.toml" } ". Until then, no encrypted volume can be created or restored." }
-                    p { "It also needs the mounts, key files and S3 credentials of backups and cold tiers." }
-                }
-            };
-            Ok(Outcome::Page { title: "Join the new host".to_owned(), body })
-        }),
+    let peer = &cx.status.node(own)?.address;
+    // These controls belong to the command of the new host.
+    let mut controls = Form::new(cx, "", "");
+    let hint = "A blank disk of the new host, for example /dev/sdb. You can add others here later.";
+    let disk = controls.required(input("disk", "Its first disk", hint));
+    let rack = controls.optional(input("rack", "Rack", "For pools that keep their shards in different racks."));
+    let label = "It is the witness of two hosts: it votes, but serves no volumes";
+    let is_witness = cx.status.nodes.iter().all(|node| !node.witness) && controls.checkbox("witness", label);
+    let mut form = Form::new(cx, "Add a host", "cluster token --minutes 60 --uses 1");
+    form.text("Install XSAN on the new host first. The next page shows the command to run there.");
+    form.show(controls.body);
+    form.runs(async move {
+        let token = cx.client.create_join_token(&CreateToken { seconds: 3600, uses: 1 }).await?.token;
+        let join = command!("node join {} --peer {} --device {}", token, peer, disk);
+        let body = html! {
+            p { "Run this as root on the new host within one hour. Keep it secret: it admits any one machine." }
+            (command(&join.options("rack", rack).flag("witness", is_witness).to_string()))
+            @if !is_witness {
+                p { "If the cluster has a key, copy it there and set " code { "key_file" } " in its " code { "xsan.toml" } ". Until then, no encrypted volume can be created or restored." }
+                p { "It also needs the mounts, key files and S3 credentials of backups and cold tiers." }
+            }
+        };
+        Ok(Outcome::Page { title: "Join the new host".to_owned(), body })
     })
 }
 
 async fn remove(cx: &Context) -> Planned<'_> {
-    let node = cx.status.node(cx.fields.text("node"))?;
+    let node = cx.selected_node()?;
     let (name, has_data) = (&node.name, !node.witness && node.devices.iter().any(|device| device.state != "empty"));
     if !matches!(node.state.as_str(), "down" | "joining") {
         let next_step =
@@ -72,76 +64,60 @@ async fn remove(cx: &Context) -> Planned<'_> {
             "wait; this page updates itself",
         ));
     }
+    let mut form = Form::new(cx, format!("Remove host {name}"), "node remove").of(name);
+    form.back = Some("/hosts".to_owned());
     // The confirmation names the risk, so one that appears after the form was filled in is not accepted with it.
-    let (confirmation, text) = match AtRisk::describe(&at_risk) {
-        Some(risk) => (format!("{name} and its data"), format!("{}. This cannot be undone.", words::capitalized(&risk))),
-        None if has_data => (name.clone(), "Its disks are given up, and the cluster never accepts them again. Redundancy stays reduced until their data is rebuilt, which needs enough other hosts.".to_owned()),
-        None => (name.clone(), "Its membership. It can join again only as a new host.".to_owned()),
-    };
-    let gives_up = has_data || !at_risk.is_empty();
-    let command = Command::new("node remove").argument(name).flag("accept-data-loss", gives_up);
-    let plan = Plan::new(format!("Remove host {name}"), html! {}, command, "/hosts", async move {
-        cx.client.remove_node(name).query(&RemoveNodeQuery { accept_data_loss: gives_up }).await?;
-        Ok(format!("node {name} removed"))
-    });
-    Ok(plan.losing(&confirmation, text))
+    match AtRisk::describe(&at_risk).as_deref().map(words::capitalized) {
+        Some(risk) => form.loses(&format!("{name} and its data"), format!("{risk}. This cannot be undone.")),
+        None if has_data => form.loses(
+            name,
+            "Its disks are given up, and the cluster never accepts them again. Redundancy stays reduced until their data is \
+             rebuilt, which needs enough other hosts.",
+        ),
+        None => form.loses(name, "Its membership. It can join again only as a new host."),
+    }
+    let accept_data_loss = has_data || !at_risk.is_empty();
+    form.flag("accept-data-loss", accept_data_loss);
+    form.sends(cx.client.remove_node(name).query(&RemoveNodeQuery { accept_data_loss }), format!("node {name} removed"))
 }
 
 async fn set_class(cx: &Context) -> Planned<'_> {
-    let (id, class) = (cx.fields.text("device"), cx.fields.text("class"));
-    let (node, device) =
-        cx.status.devices().find(|(_, it)| it.id == id).ok_or_else(|| ApiError::not_found("device", id))?;
+    let (node, device) = cx.selected_device()?;
+    let mut form = Form::new(cx, format!("Set the class of disk {}", words::device(&device.id)), "device set-class");
+    form.back = Some(route!("/hosts/{}", node.name));
     let hint = format!("nvme, ssd, hdd or any other name. It is {} now.", device.class.as_deref().unwrap_or("not set"));
-    let form = html! {
-        (Input::required("class", "Class", &hint).render(&cx.fields))
-        p.muted { "Pools of the old class move their data off the disk, and those of the new one move data onto it." }
-    };
-    let command = Command::new("device set-class").input(class, "CLASS").argument(id);
-    Ok(Plan::new(
-        format!("Set the class of disk {}", words::device(id)),
-        form,
-        command,
-        route!("/hosts/{}", node.name),
-        async move {
-            let request = SetDeviceClass { devices: vec![id.to_owned()], class: class.to_owned(), dry_run: false };
-            let plan = cx.client.set_device_class(&request).await?;
-            let bytes = words::bytes(Some(plan.moves.iter().map(|planned| planned.bytes).sum()));
-            Ok(format!("the disk has the class {class}; about {bytes} will move"))
-        },
-    ))
+    let class = form.required(input("class", "Class", &hint).argument());
+    form.argument(&device.id);
+    form.note("Pools of the old class move their data off the disk, and those of the new one move data onto it.");
+    form.runs(async move {
+        let request = SetDeviceClass { devices: vec![device.id.clone()], class, dry_run: false };
+        let bytes: u64 = cx.client.set_device_class(&request).await?.moves.iter().map(|planned| planned.bytes).sum();
+        Ok(format!("the disk has the class {}; about {} will move", request.class, words::bytes(bytes)))
+    })
 }
 
 async fn shut_down(cx: &Context) -> Planned<'_> {
-    let request = ShutDown { force: cx.fields.is_set("force"), timeout_seconds: 60, maintenance_seconds: 3600 };
+    let mut form = Form::new(cx, "Shut the cluster down", "cluster shutdown");
+    form.text(
+        "Shut the guests down first. The daemons of all hosts then stop in order, and can later start in any order.",
+    );
+    let force =
+        form.checkbox("force", "Disconnect the clients that are left (--force). They lose no acknowledged write");
     let loss = "No volume is available until the daemons are started again on the hosts. This console stops too.";
-    let plan = Plan {
-        title: "Shut the cluster down".to_owned(),
-        form: html! {
-            p { "Shut the guests down first. The daemons of all hosts then stop in order, and can later start in any order." }
-            (checkbox(&cx.fields, "force", "Disconnect the clients that are left (--force). They lose no acknowledged write"))
-        },
-        loss: None,
-        command: Command::new("cluster shutdown").flag("force", request.force),
-        back: "/hosts".to_owned(),
-        run: Box::pin(async move {
-            let report = cx.client.shut_down(&request).await?;
-            Ok(Outcome::Page { title: "Shutdown".to_owned(), body: html! { pre #report { (report.describe()) } } })
-        }),
-    };
-    Ok(plan.losing("shutdown", loss.to_owned()))
+    form.loses("shutdown", loss);
+    form.runs(async move {
+        let report = cx.client.shut_down(&ShutDown { force, timeout_seconds: 60, maintenance_seconds: 3600 }).await?;
+        Ok(Outcome::Page { title: "Shutdown".to_owned(), body: html! { pre #report { (report.describe()) } } })
+    })
 }
 
 async fn confirm_history(cx: &Context) -> Planned<'_> {
-    let plan = Plan {
-        title: "Confirm that no host was restored".to_owned(),
-        form: html! { p { "XSAN then frees the deleted and overwritten data that it keeps for missing hosts." } },
-        loss: None,
-        command: Command::new("cluster confirm-history"),
-        back: "/".to_owned(),
-        run: Box::pin(async move {
-            let confirmed = cx.client.confirm_history().await?;
-            Ok(Outcome::Page { title: "History".to_owned(), body: html! { p #report { (confirmed.describe()) } } })
-        }),
-    };
-    Ok(plan.losing("confirm", ConfirmedHistory::RISK.to_owned()))
+    let mut form = Form::new(cx, "Confirm that no host was restored", "cluster confirm-history");
+    form.back = Some("/".to_owned());
+    form.text("XSAN then frees the deleted and overwritten data that it keeps for missing hosts.");
+    form.loses("confirm", ConfirmedHistory::RISK);
+    form.runs(async {
+        let confirmed = cx.client.confirm_history().await?;
+        Ok(Outcome::Page { title: "History".to_owned(), body: html! { p #report { (confirmed.describe()) } } })
+    })
 }

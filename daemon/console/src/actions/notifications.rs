@@ -1,39 +1,26 @@
 //! Targets of notifications, and muted problems.
 
-use super::plan::{Action, Command, Plan, Planned, plain_action};
+use super::form::{Form, input};
+use super::plan::{Planned, actions};
 use crate::context::Context;
-use crate::fields::{self, Fields, invalid};
-use crate::view::form::{Input, checkbox, select, text_area};
-use crate::view::layout::Section;
-use maud::{Markup, html};
+use crate::fields::{self, invalid, labelled};
+use maud::html;
+use xsan_api::values::seconds;
 use xsan_api::{
-    ApiError, CreateNotificationTarget, MailSecurity, MailSettings, MuteProblem, NotificationKind, Role,
-    TestNotification,
+    ApiError, CreateNotificationTarget, MailSecurity, MailSettings, MuteProblem, NotificationKind, TestNotification,
 };
 
-pub(crate) const ADD: Action =
-    Action::new("add-target", "Add target", Role::Admin, Section::Settings, |cx| Box::pin(add(cx)));
-pub(crate) const TEST: Action =
-    Action::new("test-target", "Send test", Role::Admin, Section::Settings, |cx| Box::pin(test(cx)));
-pub(crate) const REMOVE: Action = plain_action!(
-    "remove-target",
-    "Remove target",
-    remove_notification_target,
-    Settings,
-    Plain {
-        field: "id",
-        title: "Remove target {}",
-        command: "notify remove",
-        effect: Effect::Harmless("It is no longer told of failures."),
-        done: "target {} removed",
+actions! {
+    Settings {
+        ADD = "add-target", "Add target", add_notification_target => add();
+        TEST = "test-target", "Send test", test_notification_target => test();
+        REMOVE = "remove-target", "Remove target", remove_notification_target => remove();
+        MUTE = "mute-problem", "Mute", mute_problem => mute(true);
+        UNMUTE = "unmute-problem", "Unmute", mute_problem => mute(false);
     }
-);
-pub(crate) const MUTE: Action =
-    Action::new("mute-problem", "Mute", Role::Admin, Section::Settings, |cx| Box::pin(mute(cx, true)));
-pub(crate) const UNMUTE: Action =
-    Action::new("unmute-problem", "Unmute", Role::Admin, Section::Settings, |cx| Box::pin(mute(cx, false)));
+}
 
-const SETTINGS: &str = "/settings#notifications";
+const NEVER_SHOWN: &str = "It is never shown again.";
 
 const KINDS: [(&str, &str); 6] = [
     ("mail", "Mail"),
@@ -48,132 +35,122 @@ fn named<T: Copy>(all: &[(&str, T)], name: &str) -> Option<T> {
     all.iter().find(|(known, _)| *known == name).map(|(_, value)| *value)
 }
 
-fn mail_form(input: &Fields) -> Markup {
+fn new_form<'a>(cx: &'a Context, title: impl Into<String>, subcommand: &str) -> Form<'a> {
+    let mut form = Form::new(cx, title, &format!("notify {subcommand}"));
+    form.back = Some("/settings#notifications".to_owned());
+    form
+}
+
+/// Returns the settings and the password.
+fn ask_mail(form: &mut Form<'_>) -> (MailSettings, Option<String>) {
+    let server = form.required(input("server", "Mail server", "HOST or HOST:PORT."));
     let securities = [("starttls", "STARTTLS"), ("tls", "TLS"), ("none", "None")];
-    html! {
-        (Input::required("server", "Mail server", "HOST or HOST:PORT.").render(input))
-        (select("security", "Encryption", input.or("security", "starttls"), &securities))
-        (Input::optional("user", "User", "If the server requires a login.").render(input))
-        (Input::optional("secret", "Password", "It is never shown again.").secret().render(input))
-        (Input::required("from", "Sender", "A mail address.").render(input))
-        (Input::required("to", "Recipients", "Mail addresses, separated by commas.").render(input))
-    }
+    let security = form.select("security", "Encryption", "starttls", &securities);
+    form.option("security", [&security]);
+    let user = form.optional(input("user", "User", "If the server requires a login."));
+    let password = form.optional(input("secret", "Password", NEVER_SHOWN).secret());
+    form.option("password-file", user.is_some().then_some("FILE"));
+    let from = form.required(input("from", "Sender", "A mail address."));
+    let to = fields::items(&form.required(input("to", "Recipients", "Mail addresses, separated by commas.").omitted()));
+    form.option("to", [if to.is_empty() { "ADDRESS".to_owned() } else { to.join(",") }]);
+    (MailSettings { server, security: named(&MailSecurity::NAMED, &security), user, from, to }, password)
 }
 
-fn url_form(input: &Fields, kind: NotificationKind) -> Markup {
-    let secret = match kind {
-        NotificationKind::Json => Some("Signing key"),
-        NotificationKind::Gotify | NotificationKind::Ntfy => Some("Token"),
-        _ => None,
+/// Returns the URL and the secret.
+fn ask_url(form: &mut Form<'_>, kind: NotificationKind) -> (String, Option<String>) {
+    form.option("format", (kind != NotificationKind::Heartbeat).then(|| kind.in_text()));
+    let url = form.required(input("url", "URL", NEVER_SHOWN).secret());
+    form.option("url-file", ["FILE"]);
+    let label = match kind {
+        NotificationKind::Json => "Signing key",
+        NotificationKind::Gotify | NotificationKind::Ntfy => "Token",
+        _ => return (url, None),
     };
-    html! {
-        (Input::required("url", "URL", "It is never shown again.").secret().render(input))
-        @if let Some(label) = secret { (Input::optional("secret", label, "It is never shown again.").secret().render(input)) }
-    }
-}
-
-/// It has placeholders for the secrets.
-fn add_command(input: &Fields, kind: NotificationKind, time: &str) -> Command {
-    let file = |field| if input.is_set(field) { "FILE" } else { "" };
-    let start = |subcommand| Command::new(subcommand).input(input.text("name"), "NAME").option("ca-file", file("ca"));
-    let command = match kind {
-        NotificationKind::Heartbeat => {
-            return start("notify add-heartbeat").option("url-file", "FILE").option("every", time);
-        }
-        NotificationKind::Mail => start("notify add-mail")
-            .required_option("server", input.text("server"), "HOST")
-            .option("security", input.or("security", "starttls"))
-            .option("user", input.text("user"))
-            .option("password-file", file("user"))
-            .required_option("from", input.text("from"), "ADDRESS")
-            .required_option("to", &Vec::from_iter(fields::items(input.text("to"))).join(","), "ADDRESS"),
-        _ => start("notify add-webhook")
-            .option("format", kind.in_text())
-            .option("url-file", "FILE")
-            .option("secret-file", file("secret")),
-    };
-    command
-        .option("cluster-name", input.text("cluster-name"))
-        .option("delay", time)
-        .flag("errors-only", input.is_set("errors-only"))
+    let secret = form.optional(input("secret", label, NEVER_SHOWN).secret());
+    form.option("secret-file", secret.is_some().then_some("FILE"));
+    (url, secret)
 }
 
 async fn add(cx: &Context) -> Planned<'_> {
-    let input = &cx.fields;
-    let kind = named(&NotificationKind::NAMED, input.or("kind", "mail")).ok_or_else(|| invalid("unknown kind", ""))?;
-    let (field, label, hint, default) = match kind {
-        NotificationKind::Heartbeat => ("every", "Interval", "The time between two requests.", "60s"),
-        _ => ("delay", "Delay", "Only problems that last this long are reported.", "20s"),
-    };
-    let (time, is_mail) = (input.or(field, default), kind == NotificationKind::Mail);
-    let form = html! {
-        (Input::required("name", "Name", "For example ops.").render(input))
-        (select("kind", "Kind", kind.in_text(), &KINDS))
-        @if is_mail { (mail_form(input)) } @else { (url_form(input, kind)) }
-        (Input::required(field, label, hint).or(default).render(input))
-        @if kind != NotificationKind::Heartbeat {
-            (Input::optional("cluster-name", "Name of this cluster", "For the titles. By default, they name its first hosts.").render(input))
-            (checkbox(input, "errors-only", "Send only errors, and no warnings"))
+    let kind =
+        named(&NotificationKind::NAMED, cx.fields.or("kind", "mail")).ok_or_else(|| invalid("unknown kind", ""))?;
+    let delay = input("delay", "Delay", "Only problems that last this long are reported.").or("20s");
+    let (subcommand, time) = match kind {
+        NotificationKind::Heartbeat => {
+            ("add-heartbeat", input("every", "Interval", "The time between two requests.").or("60s"))
         }
-        (text_area(input, "ca", "CA certificate", "In PEM format, if the hosts do not trust the server's CA."))
+        NotificationKind::Mail => ("add-mail", delay),
+        _ => ("add-webhook", delay),
     };
-    Ok(Plan::new("Add a target of notifications", form, add_command(input, kind, time), SETTINGS, async move {
-        let mail = MailSettings {
-            server: input.text("server").to_owned(),
-            security: named(&MailSecurity::NAMED, input.text("security")),
-            user: input.optional("user"),
-            from: input.text("from").to_owned(),
-            to: fields::items(input.text("to")).map(str::to_owned).collect(),
-        };
-        let request = CreateNotificationTarget {
-            name: input.name("name")?,
-            kind,
-            url: input.optional("url"),
-            mail: is_mail.then_some(mail),
-            secret: input.optional("secret"),
-            ca: input.optional("ca"),
-            cluster_name: input.optional("cluster-name"),
-            errors_only: input.is_set("errors-only"),
-            seconds: Some(fields::seconds("time", time)?),
-        };
-        let added = cx.client.add_notification_target(&request).await?;
-        Ok(format!("target {} added; now send a test", added.name))
-    }))
+    let mut form = new_form(cx, "Add a target of notifications", subcommand);
+    let name = form.required(input("name", "Name", "For example ops.").argument());
+    form.select("kind", "Kind", "mail", &KINDS);
+    let (mail, url, secret) = if kind == NotificationKind::Mail {
+        let (mail, password) = ask_mail(&mut form);
+        (Some(mail), None, password)
+    } else {
+        let (url, secret) = ask_url(&mut form, kind);
+        (None, Some(url), secret)
+    };
+    let (time, mut cluster_name, mut errors_only) = (form.required(time), None, false);
+    if kind != NotificationKind::Heartbeat {
+        let hint = "For the titles. By default, they name its first hosts.";
+        cluster_name = form.optional(input("cluster-name", "Name of this cluster", hint));
+        errors_only = form.checkbox("errors-only", "Send only errors, and no warnings");
+    }
+    form.show(html! {
+        div.field data-key="ca" {
+            label for="ca" { "CA certificate " span.muted { "(optional)" } }
+            textarea #ca name="ca" rows="3" spellcheck="false" data-keep aria-describedby="ca-hint" { (cx.fields.text("ca")) }
+            p.hint #ca-hint { "In PEM format, if the hosts do not trust the server's CA." }
+        }
+    });
+    let ca = cx.fields.optional("ca");
+    form.option("ca-file", ca.is_some().then_some("FILE"));
+    form.runs(async move {
+        let (name, seconds) = (fields::name(&name)?, Some(labelled("time", seconds(&time))?));
+        let request =
+            CreateNotificationTarget { name, kind, url, mail, secret, ca, cluster_name, errors_only, seconds };
+        Ok(format!("target {} added; now send a test", cx.client.add_notification_target(&request).await?.name))
+    })
 }
 
 async fn test(cx: &Context) -> Planned<'_> {
-    let (name, all_hosts) = (cx.fields.text("id"), cx.fields.is_set("all-hosts"));
-    let form =
-        checkbox(&cx.fields, "all-hosts", "Send one from every host, because any host may have to report a failure");
-    let command = Command::new("notify test").argument(name).flag("all-hosts", all_hosts);
-    Ok(Plan::new(format!("Test target {name}"), form, command, SETTINGS, async move {
-        let results = cx.client.test_notification_target(name, &TestNotification { all_hosts }).await?;
-        match results
-            .into_iter()
-            .find_map(|result| Some(format!("sending from {} failed: {}", result.node, result.error?)))
-        {
-            Some(failure) => {
-                Err(ApiError::of_kind("unavailable", failure, "check the receiver and the network").into())
+    let name = cx.fields.text("id");
+    let mut form = new_form(cx, format!("Test target {name}"), "test").of(name);
+    let all_hosts =
+        form.checkbox("all-hosts", "Send one from every host, because any host may have to report a failure");
+    form.runs(async move {
+        for result in cx.client.test_notification_target(name, &TestNotification { all_hosts }).await? {
+            if let Some(error) = result.error {
+                let message = format!("sending from {} failed: {error}", result.node);
+                return Err(ApiError::of_kind("unavailable", message, "check the receiver and the network").into());
             }
-            None => Ok("the receiver has accepted the test".to_owned()),
         }
-    }))
+        Ok("the receiver has accepted the test".to_owned())
+    })
+}
+
+async fn remove(cx: &Context) -> Planned<'_> {
+    let name = cx.fields.text("id");
+    let mut form = new_form(cx, format!("Remove target {name}"), "remove").of(name);
+    form.text("It is no longer told of failures.");
+    form.sends(cx.client.remove_notification_target(name), format!("target {name} removed"))
 }
 
 async fn mute(cx: &Context, is_muted: bool) -> Planned<'_> {
-    let (code, subject, time) = (cx.fields.text("id"), cx.fields.optional("subject"), cx.fields.or("time", "1d"));
+    let (code, subject) = (cx.fields.text("id"), cx.fields.optional("subject"));
     let (title, verb) = if is_muted { ("Mute", "mute") } else { ("Unmute", "unmute") };
     let problem = subject.iter().fold(code.to_owned(), |code, subject| format!("{code} of {subject}"));
-    let command =
-        subject.iter().fold(Command::new("notify").argument(verb).argument(code), |it, name| it.argument(name));
-    let form = html! { @if is_muted {
-        p { "No notification is sent about it. The console still shows it." }
-        (Input::required("time", "For", "For example 4h or 3d.").or(time).render(&cx.fields))
-    } };
-    let command = command.option("for", if is_muted { time } else { "" });
-    Ok(Plan::new(format!("{title} {problem}"), form, command, SETTINGS, async move {
-        let seconds = if is_muted { fields::seconds("time", time)? } else { 0 };
+    let mut form = new_form(cx, format!("{title} {problem}"), verb).of(code);
+    subject.iter().for_each(|subject| form.argument(subject));
+    let time = is_muted.then(|| {
+        form.text("No notification is sent about it. The console still shows it.");
+        form.required(input("time", "For", "For example 4h or 3d.").or("1d").option("for"))
+    });
+    form.runs(async move {
+        let seconds = labelled("time", time.as_deref().map_or(Ok(0), seconds))?;
         cx.client.mute_problem(&MuteProblem { code: code.to_owned(), subject, seconds }).await?;
         Ok(format!("{problem} {verb}d"))
-    }))
+    })
 }

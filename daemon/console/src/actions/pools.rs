@@ -1,99 +1,64 @@
 //! Pools and policies.
 
-use super::plan::{Action, Command, Loss, Plan, Planned, done};
-use super::volumes::NAME_HINT;
+use super::form::{Form, NAME, input, option_texts};
+use super::plan::{Planned, actions};
 use crate::context::Context;
-use crate::fields::{self, labelled};
-use crate::view::form::{Input, checkbox, select, select_name};
-use crate::view::layout::Section;
+use crate::fields::{self, invalid, labelled};
 use crate::view::widgets::{Tone, badge, table};
 use crate::view::words;
 use maud::{Markup, html};
-use xsan_api::SchemesQuery;
 use xsan_api::client::ClientError;
+use xsan_api::option_table::{Definition, Kind, Scope};
 use xsan_api::text::counted;
 use xsan_api::{
-    ApiError, ChangePolicy, CreatePolicy, CreatePool, NO_TERM, PolicyInfo, PolicyTerms, Role, Schemes, SetPolicy,
+    ApiError, ChangePolicy, CreatePolicy, CreatePool, NO_TERM, PolicyInfo, PolicyTerms, Schemes, SchemesQuery,
+    SetOptions, SetPolicy, parse_option,
 };
-use xsan_types::{ErrorKind, Scheme, parse_count, parse_rate};
+use xsan_types::{ErrorKind, Scheme};
 
-pub(crate) const CREATE: Action = Action {
-    name: "create-pool",
-    label: "Create pool",
-    role: Role::Admin,
-    section: Section::Pools,
-    plan: |cx| Box::pin(create(cx)),
-};
-pub(crate) const SET_POLICY: Action =
-    Action { name: "set-pool-policy", label: "Set policy", plan: |cx| Box::pin(set_policy(cx)), ..CREATE };
-pub(crate) const DELETE: Action =
-    Action { name: "delete-pool", label: "Delete pool", plan: |cx| Box::pin(delete(cx)), ..CREATE };
-pub(crate) const CREATE_POLICY: Action =
-    Action { name: "create-policy", label: "Create policy", plan: |cx| Box::pin(create_policy(cx)), ..CREATE };
-pub(crate) const CHANGE_POLICY: Action =
-    Action { name: "change-policy", label: "Change policy", plan: |cx| Box::pin(change_policy(cx)), ..CREATE };
-pub(crate) const DELETE_POLICY: Action =
-    Action { name: "delete-policy", label: "Delete policy", plan: |cx| Box::pin(delete_policy(cx)), ..CREATE };
-
-const POOLS: &str = "/pools";
+actions! {
+    Pools {
+        CREATE = "create-pool", "Create pool", create_pool => create();
+        SET_POLICY = "set-pool-policy", "Set policy", set_pool_policy => set_policy();
+        DELETE = "delete-pool", "Delete pool", delete_pool => delete();
+        CREATE_POLICY = "create-policy", "Create policy", create_policy => create_policy();
+        CHANGE_POLICY = "change-policy", "Change policy", change_policy => change_policy();
+        DELETE_POLICY = "delete-policy", "Delete policy", delete_policy => delete_policy();
+    }
+}
 
 async fn create(cx: &Context) -> Planned<'_> {
-    let (input, domain) = (&cx.fields, cx.fields.text("domain"));
-    let (class, journal_class) = (input.text("class"), input.text("journal-class"));
-    let classes: Vec<String> = cx.status.classes.iter().flatten().map(|class| class.name.clone()).collect();
-    let failure_domain =
-        input.optional("domain").map(|text| fields::labelled("failure domain", text.parse())).transpose()?;
-    let schemes =
-        cx.client.compare_schemes().query(&SchemesQuery { failure_domain, class: input.optional("class") }).await?;
-    let recommended = schemes.schemes.iter().find(|one| one.recommended).map(|one| one.scheme);
-    let scheme = match input.optional("scheme") {
-        Some(text) => Some(labelled("scheme", text.parse::<Scheme>())?),
-        None => recommended,
-    };
-    let command = Command::new("pool create");
-    let command = if input.is_set("name") { command.argument(input.text("name")) } else { command };
-    let command = match scheme {
-        Some(scheme) if scheme.is_replica() => command.option("replicas", &scheme.width().to_string()),
-        Some(scheme) => command.option("ec", &format!("{}+{}", scheme.k(), scheme.tolerates())),
-        None => command.option("ec", "K+M"),
-    };
+    let mut form = Form::new(cx, "Create a pool", "pool create");
+    let name = form.optional(input("name", "Name", "The default is derived from the scheme.").argument());
     let domains = [("", "Default"), ("node", "Node"), ("host", "Host"), ("rack", "Rack"), ("zone", "Zone")];
-    let failure_domain = schemes.failure_domain;
-    Ok(Plan {
-        title: "Create a pool".to_owned(),
-        form: html! {
-            (Input::optional("name", "Name", "The default is derived from the scheme.").render(input))
-            (select("domain", "Failure domain", domain, &domains))
-            @if classes.len() > 1 {
-                (select_name("class", "Disk class", class, "All disks", &classes))
-                (select_name("journal-class", "Class for journals and the index", journal_class, "The same", &classes))
-            }
-            (comparison(cx, &schemes, scheme))
-            (checkbox(input, "reserve", "Reserve the space that a rebuild needs. Guests can then use less."))
-            (checkbox(input, "encrypt", "Encrypt all its volumes. Every host needs the cluster key."))
-        },
-        loss: None,
-        command: command
-            .option("failure-domain", domain)
-            .option("class", class)
-            .option("journal-class", journal_class)
-            .flag("rebuild-reserve", input.is_set("reserve"))
-            .flag("encrypt", input.is_set("encrypt")),
-        back: POOLS.to_owned(),
-        run: Box::pin(async move {
-            let scheme = scheme.ok_or_else(|| fields::invalid("no scheme is selected", "select a scheme"))?;
-            let request =
-                CreatePool::new(input.optional("name"), scheme, (!domain.is_empty()).then_some(failure_domain));
-            let request = CreatePool {
-                encrypt: input.is_set("encrypt"),
-                rebuild_reserve: input.is_set("reserve"),
-                class: input.optional("class"),
-                journal_class: input.optional("journal-class"),
-                ..request
-            };
-            let created = cx.client.create_pool(&request).await?;
-            done(format!("pool {} created", created.name), POOLS)
-        }),
+    let domain = Some(form.select("domain", "Failure domain", "", &domains)).filter(|domain| !domain.is_empty());
+    form.option("failure-domain", &domain);
+    let failure_domain = labelled("failure domain", domain.map(|text| text.parse()).transpose())?;
+    let classes: Vec<String> = cx.status.classes.iter().flatten().map(|class| class.name.clone()).collect();
+    let (mut class, mut journal_class) = (None, None);
+    if classes.len() > 1 {
+        class = form.any_name("class", "Disk class", None, "All disks", &classes);
+        journal_class = form.any_name("journal-class", "Class for journals and the index", None, "The same", &classes);
+    }
+    let schemes = cx.client.compare_schemes().query(&SchemesQuery { failure_domain, class: class.clone() }).await?;
+    let scheme = match cx.fields.optional("scheme") {
+        Some(text) => Some(labelled("scheme", text.parse::<Scheme>())?),
+        None => schemes.schemes.iter().find(|one| one.recommended).map(|one| one.scheme),
+    };
+    form.show(comparison(cx, &schemes, scheme));
+    match scheme {
+        Some(scheme) if scheme.is_replica() => form.option("replicas", [scheme.width().to_string()]),
+        Some(scheme) => form.option("ec", [format!("{}+{}", scheme.k(), scheme.tolerates())]),
+        None => form.option("ec", ["K+M"]),
+    }
+    let label = "Reserve the space that a rebuild needs. Guests can then use less.";
+    let rebuild_reserve = form.checkbox("rebuild-reserve", label);
+    let encrypt = form.checkbox("encrypt", "Encrypt all its volumes. Every host needs the cluster key.");
+    form.runs(async move {
+        let scheme = scheme.ok_or_else(|| invalid("no scheme is selected", "select a scheme"))?;
+        let plain = CreatePool::new(name, scheme, failure_domain);
+        let request = CreatePool { encrypt, rebuild_reserve, class, journal_class, ..plain };
+        Ok(format!("pool {} created", cx.client.create_pool(&request).await?.name))
     })
 }
 
@@ -139,118 +104,57 @@ fn comparison(cx: &Context, schemes: &Schemes, chosen: Option<Scheme>) -> Markup
 
 async fn set_policy(cx: &Context) -> Planned<'_> {
     let pool = cx.status.pool(cx.fields.text("of-pool"))?;
-    let (name, policy) = (&pool.name, cx.fields.or("policy", pool.policy.as_deref().unwrap_or_default()));
-    Ok(Plan {
-        title: format!("Set the default policy of {name}"),
-        form: html! {
-            (select_name("policy", "Policy", policy, "None", &cx.policy_names()))
-            p.muted { "It applies to the pool's volumes that have no policy of their own." }
-        },
-        loss: None,
-        command: Command::new("pool set").argument(name).option("policy", policy).flag("no-policy", policy.is_empty()),
-        back: POOLS.to_owned(),
-        run: Box::pin(async move {
-            let request = SetPolicy {
-                policy: Some(policy.to_owned()).filter(|policy| !policy.is_empty()),
-                allow_less_redundancy: false,
-            };
-            cx.client.set_pool_policy(name, &request).await?;
-            done(format!("the default policy of pool {name} is set"), POOLS)
-        }),
-    })
+    let name = &pool.name;
+    let mut form = Form::new(cx, format!("Set the default policy of {name}"), "pool set").of(name);
+    let policy = form.any_name("policy", "Policy", pool.policy.as_deref(), "None", &cx.policy_names());
+    form.flag("no-policy", policy.is_none());
+    form.note("It applies to the pool's volumes that have no policy of their own.");
+    let call = cx.client.set_pool_policy(name, &SetPolicy { policy, allow_less_redundancy: false });
+    form.sends(call, format!("the default policy of pool {name} is set"))
 }
 
 async fn delete(cx: &Context) -> Planned<'_> {
     let name = &cx.status.pool(cx.fields.text("of-pool"))?.name;
-    Ok(Plan {
-        title: format!("Delete pool {name}"),
-        form: html! {},
-        loss: Some(Loss::new(name, format!("The settings of pool {name}. A pool that has volumes cannot be deleted."))),
-        command: Command::new("pool delete").argument(name),
-        back: POOLS.to_owned(),
-        run: Box::pin(async move {
-            cx.client.delete_pool(name).await?;
-            done(format!("pool {name} deleted"), POOLS)
-        }),
-    })
+    let mut form = Form::new(cx, format!("Delete pool {name}"), "pool delete").of(name);
+    form.loses(name, format!("The settings of pool {name}. A pool that has volumes cannot be deleted."));
+    form.sends(cx.client.delete_pool(name), format!("pool {name} deleted"))
 }
 
-/// The text fields of a policy, named as the options of the command: the label and the hint.
-const LIMITS: [(&str, &str, &str); 5] = [
-    ("min-iops", "Reserved IOPS", "For each volume, for example 2k."),
-    ("max-iops", "IOPS limit", "For each volume, for example 20k."),
-    ("max-bandwidth", "Throughput limit", "For each volume, for example 500MB/s."),
-    ("burst", "Burst", "How long unused allowance accumulates, for example 60s."),
-    ("space-reservation", "Reserved space", "A percentage of each volume's size, from 0 to 400."),
-];
-
-/// The settings of a policy that are on or off, with their labels.
-const SWITCHES: [(&str, &str); 2] =
-    [("compress", "Compression"), ("encrypt", "Encryption (volumes stay encrypted if you turn it off)")];
-
-/// The controls for a policy's settings, and `command` with their options. An empty control sends nothing.
-fn terms_form(cx: &Context, unset: &str, command: Command) -> (Markup, Command) {
-    let input = &cx.fields;
-    let pools = [cx.pool_names(), vec![NO_TERM.to_owned()]].concat();
-    let acks = ["replicated", "persisted", NO_TERM].map(str::to_owned);
-    let form = html! {
-        div.columns {
-            @for (name, label, hint) in LIMITS { (Input::optional(name, label, hint).render(input)) }
-            (select_name("pool", "Pool", input.text("pool"), unset, &pools))
-            (select_name("ack", "Acknowledge writes when", input.text("ack"), unset, &acks))
-            @for (name, label) in SWITCHES { (select(name, label, input.text(name), &[("", unset), ("on", "On"), ("off", "Off")])) }
-        }
+/// Adds a control for each option of policies. An empty one, which has the text `unset`, sends nothing.
+fn ask_terms(cx: &Context, form: &mut Form<'_>, unset: &str) -> Result<PolicyTerms, ClientError> {
+    let ask = |form: &mut Form<'_>, option: &Definition| {
+        let (name, (label, hint)) = (option.name, option_texts(option.name, option.description, &option.syntax()));
+        let mut choose = |mut words: Vec<String>| {
+            words.push(NO_TERM.to_owned());
+            form.any_name(name, &label, None, unset, &words)
+        };
+        let text = match option.kind {
+            Kind::Choice(words) => choose(words.iter().map(ToString::to_string).collect()),
+            Kind::Pool => choose(cx.pool_names()),
+            Kind::Flag => {
+                let state = form.select(name, &label, "", &[("", unset), ("on", "On"), ("off", "Off")]);
+                form.flag(name, state == "on");
+                form.flag(&format!("no-{name}"), state == "off");
+                return (!state.is_empty()).then(|| Ok((name.to_owned(), (state == "on").into())));
+            }
+            _ => form.optional(input(name, &label, &hint)),
+        };
+        Some(labelled(name, parse_option(option, &text?)).map(|value| (name.to_owned(), value)))
     };
-    let options = LIMITS.map(|(name, ..)| name).into_iter().chain(["pool", "ack"]);
-    let command = options.fold(command, |command, name| command.option(name, input.text(name)));
-    let switch = |command: Command, (name, _): (&str, &str)| {
-        command.flag(name, input.text(name) == "on").flag(&format!("no-{name}"), input.text(name) == "off")
-    };
-    (form, SWITCHES.into_iter().fold(command, switch))
-}
-
-fn terms(cx: &Context) -> Result<PolicyTerms, ClientError> {
-    let limit = |name: &str, parse: fn(&str) -> Result<u64, ClientError>| match cx.fields.text(name) {
-        "" => Ok(None),
-        NO_TERM => Ok(Some(0)),
-        text => parse(text).map(Some),
-    };
-    let terms = PolicyTerms {
-        min_iops: limit("min-iops", |text| labelled("reserved IOPS", parse_count(text)))?,
-        max_iops: limit("max-iops", |text| labelled("IOPS limit", parse_count(text)))?,
-        max_bandwidth: limit("max-bandwidth", |text| labelled("throughput limit", parse_rate(text)))?,
-        burst_seconds: limit("burst", |text| fields::seconds("burst", text).map(u64::from))?,
-        space_reservation_percent: limit("space-reservation", |text| {
-            labelled("reserved space", xsan_api::parse_percent(text))
-        })?,
-        pool: cx.fields.optional("pool"),
-        ack: cx.fields.optional("ack"),
-        compress: cx.fields.optional("compress").map(|text| text == "on"),
-        encrypt: cx.fields.optional("encrypt").map(|text| text == "on"),
-    };
-    if terms == PolicyTerms::default() {
-        return Err(fields::invalid("no setting was given", "fill in at least one setting"));
+    let given = form.columns(|form| Vec::from_iter(Scope::Policy.options().filter_map(|option| ask(form, option))));
+    form.note("Volumes stay encrypted if you turn encryption off.");
+    if given.is_empty() {
+        return Err(invalid("no setting was given", "fill in at least one setting"));
     }
-    Ok(terms)
+    Ok(PolicyTerms::from(&given.into_iter().collect::<Result<SetOptions, _>>()?))
 }
 
 async fn create_policy(cx: &Context) -> Planned<'_> {
-    let (form, command) =
-        terms_form(cx, "Not set", Command::new("policy create").input(cx.fields.text("name"), "NAME"));
-    Ok(Plan {
-        title: "Create a policy".to_owned(),
-        form: html! { (Input::required("name", "Name", NAME_HINT).render(&cx.fields)) (form) },
-        loss: None,
-        command,
-        back: POOLS.to_owned(),
-        run: Box::pin(async move {
-            let request = CreatePolicy { name: cx.fields.name("name")?, terms: terms(cx)? };
-            cx.client.create_policy(&request).await?;
-            done(
-                format!("policy {} created; it takes effect when you assign it to a volume or pool", request.name),
-                POOLS,
-            )
-        }),
+    let mut form = Form::new(cx, "Create a policy", "policy create");
+    let (name, terms) = (form.required(NAME), ask_terms(cx, &mut form, "Not set"));
+    form.runs(async move {
+        cx.client.create_policy(&CreatePolicy { name: fields::name(&name)?, terms: terms? }).await?;
+        Ok(format!("policy {name} created; it takes effect when you assign it to a volume or pool"))
     })
 }
 
@@ -261,40 +165,22 @@ fn selected(cx: &Context) -> Result<&PolicyInfo, ApiError> {
 }
 
 async fn change_policy(cx: &Context) -> Planned<'_> {
-    let PolicyInfo { name, terms: current, volumes, .. } = selected(cx)?;
-    let (form, command) = terms_form(cx, "Unchanged", Command::new("policy set").argument(name));
-    let (consent, allow_less_redundancy) = super::less_redundancy(cx);
-    Ok(Plan {
-        title: format!("Change policy {name}"),
-        form: html! {
-            p { "Current settings: " (words::terms(current)) ". A change applies immediately to " (counted(volumes.len(), "volume")) "." }
-            p.muted { "An empty field keeps a setting, and " code { (NO_TERM) } " removes it." }
-            (form) (consent)
-        },
-        loss: None,
-        command: command.flag("allow-less-redundancy", allow_less_redundancy),
-        back: POOLS.to_owned(),
-        run: Box::pin(async move {
-            let request = ChangePolicy { terms: terms(cx)?, allow_less_redundancy };
-            cx.client.change_policy(name, &request).await?;
-            done(format!("policy {name} changed"), POOLS)
-        }),
+    let PolicyInfo { name, terms, volumes, .. } = selected(cx)?;
+    let (current, volumes) = (words::terms(terms), counted(volumes.len(), "volume"));
+    let mut form = Form::new(cx, format!("Change policy {name}"), "policy set").of(name);
+    form.text(&format!("Current settings: {current}. A change applies immediately to {volumes}."));
+    form.note(&format!("An empty field keeps a setting, and `{NO_TERM}` removes it."));
+    let (terms, allow_less_redundancy) = (ask_terms(cx, &mut form, "Unchanged"), form.less_redundancy());
+    form.runs(async move {
+        cx.client.change_policy(name, &ChangePolicy { terms: terms?, allow_less_redundancy }).await?;
+        Ok(format!("policy {name} changed"))
     })
 }
 
 async fn delete_policy(cx: &Context) -> Planned<'_> {
     let PolicyInfo { name, terms, .. } = selected(cx)?;
-    let text =
-        format!("The settings of policy {name}: {}. A policy that is in use cannot be deleted.", words::terms(terms));
-    Ok(Plan {
-        title: format!("Delete policy {name}"),
-        form: html! {},
-        loss: Some(Loss::new(name, text)),
-        command: Command::new("policy delete").argument(name),
-        back: POOLS.to_owned(),
-        run: Box::pin(async move {
-            cx.client.delete_policy(name).await?;
-            done(format!("policy {name} deleted"), POOLS)
-        }),
-    })
+    let mut form = Form::new(cx, format!("Delete policy {name}"), "policy delete").of(name);
+    let terms = words::terms(terms);
+    form.loses(name, format!("The settings of policy {name}: {terms}. A policy that is in use cannot be deleted."));
+    form.sends(cx.client.delete_policy(name), format!("policy {name} deleted"))
 }

@@ -1,9 +1,8 @@
 //! The controls that schedules of snapshots and of backups share.
 
-use super::plan::Command;
-use crate::fields::{Fields, labelled};
-use crate::view::form::Input;
-use maud::{Markup, html};
+use super::form::{Form, input};
+use crate::fields::labelled;
+use xsan_api::ChangeSchedule;
 use xsan_api::client::ClientError;
 
 /// The name of each field and of its option, the label and the hint.
@@ -14,30 +13,23 @@ const FIELDS: [(&str, &str, &str); 4] = [
     ("time-zone", "Time zone", "For example Europe/Berlin."),
 ];
 
-/// The current input.
-pub(super) struct Retention([String; 4]);
-
-impl Retention {
-    pub fn new(input: &Fields, counts: [u32; 3], time_zone: Option<&str>) -> Self {
-        let [keep, daily, weekly] = counts.map(|count| count.to_string());
-        let old = [&keep, &daily, &weekly, time_zone.unwrap_or("UTC")];
-        Self([0, 1, 2, 3].map(|at| input.or(FIELDS[at].0, old[at]).to_owned()))
-    }
-
-    pub fn form(&self) -> Markup {
-        html! { div.columns { @for ((name, label, hint), value) in FIELDS.iter().zip(&self.0) { (Input::required(name, label, hint).or(value).render(&Fields::default())) } } }
-    }
-
-    pub fn options(&self, command: Command) -> Command {
-        FIELDS.iter().zip(&self.0).fold(command, |command, ((name, ..), value)| command.option(name, value))
-    }
-
-    pub fn counts(&self) -> Result<[Option<u32>; 3], ClientError> {
-        let count = |at: usize| labelled("number to keep", self.0[at].parse()).map(Some);
-        Ok([count(0)?, count(1)?, count(2)?])
-    }
-
-    pub fn time_zone(&self) -> Option<String> {
-        Some(self.0[3].clone())
-    }
+/// Adds the controls with their defaults, and returns a schedule with the interval `every`. Without one, it is not in the command.
+pub(super) fn ask(
+    form: &mut Form<'_>,
+    every: Option<&str>,
+    counts: [u32; 3],
+    time_zone: Option<&str>,
+) -> Result<ChangeSchedule, ClientError> {
+    let [keep, daily, weekly] = counts.map(|count| count.to_string());
+    let defaults = [&keep, &daily, &weekly, time_zone.unwrap_or("UTC")];
+    let [keep, daily, weekly, time_zone] = form.columns(|form| {
+        std::array::from_fn(|at| {
+            let field = input(FIELDS[at].0, FIELDS[at].1, FIELDS[at].2).or(defaults[at]);
+            form.required(if every.is_some() { field } else { field.omitted() })
+        })
+    });
+    let Some(every) = every else { return Ok(ChangeSchedule { every_seconds: Some(0), ..ChangeSchedule::default() }) };
+    let [keep, daily, weekly] = [keep, daily, weekly].map(|count| labelled("number to keep", count.parse()).map(Some));
+    let every_seconds = Some(labelled("interval", xsan_api::values::seconds(every))?);
+    Ok(ChangeSchedule { every_seconds, keep: keep?, daily: daily?, weekly: weekly?, time_zone: Some(time_zone) })
 }

@@ -1,148 +1,117 @@
 //! Options of volumes and pools, and the settings of the cluster.
 
-use super::plan::{Action, Command, Outcome, Plan, Planned};
+use super::form::{Form, input, option_texts};
+use super::plan::{Outcome, Planned, actions};
 use crate::context::Context;
-use crate::fields::{invalid, labelled};
-use crate::view::form::Input;
-use crate::view::layout::Section;
-use crate::view::words;
+use crate::fields::{self, invalid, labelled};
 use maud::html;
-use std::collections::BTreeMap;
-use xsan_api::FinalizeUpgrade;
-use xsan_api::{OptionInfo, Role, RotateKey, SetReservable};
+use xsan_api::values::count;
+use xsan_api::{FinalizeUpgrade, OptionInfo, RotateKey, SetOptions, SetReservable};
 
-pub(crate) const OF_VOLUME: Action =
-    Action::new("set-volume-options", "Change settings", Role::Operator, Section::Volumes, |cx| {
-        Box::pin(options(cx, "volume", "volume"))
-    });
-pub(crate) const OF_POOL: Action =
-    Action::new("set-pool-options", "Change settings", Role::Admin, Section::Pools, |cx| {
-        Box::pin(options(cx, "pool", "of-pool"))
-    });
-pub(crate) const RESERVABLE: Action =
-    Action::new("set-reservable", "Set reservable IOPS", Role::Admin, Section::Settings, |cx| Box::pin(reservable(cx)));
-pub(crate) const ROTATE_KEY: Action =
-    Action::new("rotate-key", "Rotate key", Role::Admin, Section::Settings, |cx| Box::pin(rotate_key(cx)));
-pub(crate) const HOLD: Action =
-    Action::new("hold-upgrade", "Hold the feature version", Role::Admin, Section::Settings, |cx| {
-        Box::pin(upgrade(cx, "hold"))
-    });
-pub(crate) const FINALIZE: Action =
-    Action::new("finalize-upgrade", "Finalize the upgrade", Role::Admin, Section::Settings, |cx| {
-        Box::pin(upgrade(cx, "finalize"))
-    });
-pub(crate) const SUPPORT_BUNDLE: Action =
-    Action::new("support-bundle", "Download support bundle", Role::Admin, Section::Settings, |cx| {
-        Box::pin(support_bundle(cx))
-    });
-
-const SETTINGS: &str = "/settings";
+actions! {
+    Volumes {
+        OF_VOLUME = "set-volume-options", "Change settings", set_options => options("volume", "volume");
+    }
+    Pools {
+        OF_POOL = "set-pool-options", "Change settings", set_options as Admin => options("pool", "of-pool");
+    }
+    Settings {
+        RESERVABLE = "set-reservable", "Set reservable IOPS", set_reservable => reservable();
+        ROTATE_KEY = "rotate-key", "Rotate key", rotate_key => rotate_key();
+        HOLD = "hold-upgrade", "Hold the feature version", hold_upgrade => hold();
+        FINALIZE = "finalize-upgrade", "Finalize the upgrade", finalize_upgrade => finalize();
+        SUPPORT_BUNDLE = "support-bundle", "Download support bundle", support_bundle => support_bundle();
+    }
+}
 
 async fn options<'a>(cx: &'a Context, scope: &'static str, field: &str) -> Planned<'a> {
-    let (input, name) = (&cx.fields, cx.fields.name(field)?);
-    let options = cx.client.list_options(scope, &name).await?;
-    // Only what the user has edited is sent, so that a change by somebody else stays.
-    let shown = |option: &OptionInfo| input.or(&format!("was-{}", option.name), &option.value).to_owned();
-    let edited = options
-        .iter()
-        .filter_map(|it| Some((it.name.clone(), input.optional(&it.name).filter(|new| *new != shown(it))?)));
-    let changes: BTreeMap<String, String> = edited.collect();
-    let form = html! {
-        div.columns { @for option in &options {
-            @let hint = format!("{} Values: {}.", option.description, option.values).replace('`', "");
-            input type="hidden" name={ "was-" (option.name) } value=(shown(option));
-            (Input::required(&option.name, &words::capitalized(&option.name.replace('-', " ")), &hint).or(&option.value).render(input))
-        } }
-    };
-    let command = Command::new("option set").argument(scope).argument(&name);
-    let command =
-        changes.iter().fold(command, |command, (option, value)| command.argument(&format!("{option}={value}")));
-    let encrypts =
-        changes.contains_key("encrypt") && options.iter().any(|it| it.name == "encrypt" && it.number != Some(1));
-    let (title, message) =
-        (format!("Settings of {scope} {name}"), format!("the settings of {scope} {name} are changed"));
-    let object = name.clone();
-    let plan = Plan::new(title, form, command, route!("/{}s/{}", scope, name), async move {
+    let name = fields::name(cx.fields.text(field))?;
+    let (options, mut changes) = (cx.client.list_options(scope, &name).await?, SetOptions::new());
+    let mut form = Form::new(cx, format!("Settings of {scope} {name}"), "option set").of(scope).of(&name);
+    form.back = Some(route!("/{}s/{}", scope, name));
+    form.columns(|form| {
+        for OptionInfo { name: option, value, values, description, .. } in &options {
+            let (was, (label, hint)) = (format!("was-{option}"), option_texts(option, description, values));
+            // Only what the user has edited is sent, so that a change by somebody else stays.
+            let shown = cx.fields.or(&was, value);
+            form.show(html! { input type="hidden" name=(was) value=(shown); });
+            form.required(input(option, &label, &hint).or(value).omitted());
+            if let Some(new) = cx.fields.optional(option).filter(|new| new != shown) {
+                form.argument(&format!("{option}={new}"));
+                changes.insert(option.clone(), new.into());
+            }
+        }
+    });
+    if changes.contains_key("encrypt") && options.iter().any(|it| it.name == "encrypt" && it.number != Some(1)) {
+        form.loses(&name, "Access without the cluster key. The encryption of a volume cannot be turned off again.");
+    }
+    form.runs(async move {
         if changes.is_empty() {
             return Err(invalid("no setting was changed", "edit at least one value"));
         }
-        cx.client
-            .set_options(scope, &object, &changes.into_iter().map(|(option, text)| (option, text.into())).collect())
-            .await?;
-        Ok(message)
-    });
-    let text = "Access without the cluster key. The encryption of a volume cannot be turned off again.";
-    Ok(if encrypts { plan.losing(&name, text.to_owned()) } else { plan })
+        cx.client.set_options(scope, &name, &changes).await?;
+        Ok(format!("the settings of {scope} {name} are changed"))
+    })
 }
 
 async fn reservable(cx: &Context) -> Planned<'_> {
-    let (text, hint) = (cx.fields.text("iops"), "What the cluster sustains for all volumes together, for example 50k.");
-    let form = Input::required("iops", "IOPS", hint).render(&cx.fields);
-    Ok(Plan::new(
-        "Set the reservable IOPS",
-        form,
-        Command::new("policy reservable").input(text, "IOPS"),
-        SETTINGS,
-        async move {
-            let iops = labelled("IOPS", xsan_types::parse_count(text))?;
-            cx.client.set_reservable(&SetReservable { iops }).await?;
-            Ok(format!("policies can reserve {iops} IOPS"))
-        },
-    ))
+    let mut form = Form::new(cx, "Set the reservable IOPS", "policy reservable");
+    let hint = "What the cluster sustains for all volumes together, for example 50k.";
+    let text = form.required(input("iops", "IOPS", hint).argument());
+    form.runs(async move {
+        let iops = labelled("IOPS", count(&text))?;
+        cx.client.set_reservable(&SetReservable { iops }).await?;
+        Ok(format!("policies can reserve {iops} IOPS"))
+    })
 }
 
 async fn rotate_key(cx: &Context) -> Planned<'_> {
     if let Some(node) = cx.status.nodes.iter().find(|node| !node.answers) {
         return Err(invalid(format!("node {} is offline", node.name), "a rotation needs all hosts"));
     }
-    let form = html! { p { (words::prose("First add a key to the key file with `xsan key generate FILE`, and copy the file to all hosts. Its last key becomes the cluster key. No data is rewritten.")) } };
-    Ok(Plan::new("Rotate the cluster key", form, Command::new("key rotate"), SETTINGS, async move {
+    let mut form = Form::new(cx, "Rotate the cluster key", "key rotate");
+    form.text(
+        "First add a key to the key file with `xsan key generate FILE`, and copy the file to all hosts. Its last key becomes the \
+         cluster key. No data is rewritten.",
+    );
+    form.runs(async {
         let rotation = cx.client.rotate_key(&RotateKey { key_id: None }).await?;
-        Ok(match (rotation.retiring.is_empty(), rotation.retired.is_empty()) {
-            (true, true) => format!("key {} already was the cluster key; nothing was changed", rotation.current),
-            (true, false) => format!(
-                "the cluster key is {}; you can remove {} from the key files",
-                rotation.current,
-                rotation.retired.join(", ")
-            ),
-            (false, _) => format!(
-                "keep key {}, and repeat the rotation: {}",
-                rotation.retiring.join(", "),
-                rotation.waits_for.join("; ")
-            ),
+        let (current, retired, retiring) =
+            (rotation.current, rotation.retired.join(", "), rotation.retiring.join(", "));
+        Ok(match (retiring.is_empty(), retired.is_empty()) {
+            (true, true) => format!("key {current} already was the cluster key; nothing was changed"),
+            (true, false) => format!("the cluster key is {current}; you can remove {retired} from the key files"),
+            (false, _) => format!("keep key {retiring}, and repeat the rotation: {}", rotation.waits_for.join("; ")),
         })
-    }))
+    })
 }
 
-async fn upgrade<'a>(cx: &'a Context, verb: &'static str) -> Planned<'a> {
-    let is_hold = verb == "hold";
-    let form = html! { @if is_hold { p { "Do this before you upgrade the first host. Hosts can be downgraded until you finalize the upgrade, and new features wait until then." } } };
-    let plan = Plan::new(
-        if is_hold { "Hold the feature version" } else { "Finalize the upgrade" },
-        form,
-        Command::new("cluster upgrade").argument(verb),
-        SETTINGS,
-        async move {
-            if is_hold { cx.client.hold_upgrade() } else { cx.client.finalize_upgrade(&FinalizeUpgrade::default()) }
-                .await?;
-            Ok(format!("the feature version is {}held", if is_hold { "" } else { "no longer " }))
-        },
+async fn hold(cx: &Context) -> Planned<'_> {
+    let mut form = Form::new(cx, "Hold the feature version", "cluster upgrade hold");
+    form.text(
+        "Do this before you upgrade the first host. Hosts can be downgraded until you finalize the upgrade, and new features \
+         wait until then.",
     );
-    Ok(if is_hold { plan } else { plan.losing(verb, "The possibility to downgrade a host.".to_owned()) })
+    form.sends(cx.client.hold_upgrade(), "the feature version is held".to_owned())
+}
+
+async fn finalize(cx: &Context) -> Planned<'_> {
+    let mut form = Form::new(cx, "Finalize the upgrade", "cluster upgrade finalize");
+    form.loses("finalize", "The possibility to downgrade a host.");
+    let call = cx.client.finalize_upgrade(&FinalizeUpgrade::default());
+    form.sends(call, "the feature version is no longer held".to_owned())
 }
 
 async fn support_bundle(cx: &Context) -> Planned<'_> {
-    Ok(Plan {
-        title: "Download a support bundle".to_owned(),
-        form: html! {
-            p { "It has the status of the cluster, and the settings and logs of " (cx.node.as_deref().unwrap_or("this host")) ". Collecting them takes up to 20 s." }
-            p.muted { "It contains names and addresses, but no keys, tokens or data of guests. Review it before you publish it." }
-        },
-        loss: None,
-        command: Command::new("support-bundle"),
-        back: SETTINGS.to_owned(),
-        run: Box::pin(async move {
-            Ok(Outcome::File { name: "xsan-support.tar.gz", bytes: cx.client.support_bundle().bytes().await? })
-        }),
+    let mut form = Form::new(cx, "Download a support bundle", "support-bundle");
+    let host = cx.node.as_deref().unwrap_or("this host");
+    form.text(&format!(
+        "It has the status of the cluster, and the settings and logs of {host}. Collecting them takes up to 20 s."
+    ));
+    form.note(
+        "It contains names and addresses, but no keys, tokens or data of guests. Review it before you publish it.",
+    );
+    form.runs(async {
+        Ok(Outcome::File { name: "xsan-support.tar.gz", bytes: cx.client.support_bundle().bytes().await? })
     })
 }

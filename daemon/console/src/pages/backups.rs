@@ -18,7 +18,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const GUESTS_SHOWN: usize = 10;
 
 pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
-    let all = cx.repositories().await?;
+    let all = cx.client.list_repositories().await?;
     let obstacle = all.is_empty().then_some("Needs a repository");
     let body = html! {
         (super::problems::section(cx, cx.status.problems.iter().filter(|it| it.code.as_str().starts_with("BACKUP_") || it.code.as_str().starts_with("REPLICATION_")).collect()))

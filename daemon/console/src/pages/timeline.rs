@@ -27,7 +27,7 @@ pub(super) struct Backups {
 /// The backups in the named repositories, and in those of the volume's schedules.
 pub(super) async fn all_backups(cx: &Context, volume: &VolumeInfo) -> Backups {
     let (repositories, mut all, mut lists) =
-        (cx.repositories().await.unwrap_or_default(), Backups::default(), Vec::new());
+        (cx.client.list_repositories().await.unwrap_or_default(), Backups::default(), Vec::new());
     for repository in &repositories {
         let query = BackupQuery { volume_id: Some(volume.id), ..BackupQuery::default() };
         lists.push(cx.env.timeout(BACKUPS_TIMEOUT, cx.client.list_backups(&repository.name).query(&query)));

@@ -88,10 +88,10 @@ pub(super) fn list(cx: &Context) -> Page {
         empty("No volume matches", "The search covers names, labels, pools, policies and states.", html! {})
     } else {
         let actions = [
-            selection::SNAPSHOT,
+            actions::snapshots::CREATE_SEVERAL,
             actions::backups::BACK_UP,
             actions::grants::ADD,
-            selection::SET_POLICY,
+            volumes::SET_POLICY,
             selection::DELETE,
         ];
         let may_select = cx.caller.role >= xsan_api::Role::Operator;

@@ -1,7 +1,6 @@
 //! The building blocks of pages. They render values and call nothing.
 
 pub(crate) mod chart;
-pub(crate) mod form;
 pub(crate) mod layout;
 pub(crate) mod outlook;
 pub(crate) mod states;

@@ -7,8 +7,8 @@ use xsan_api::text::{exact_duration, in_words, time_of};
 use xsan_types::{Scheme, format_bytes};
 
 /// A size that may be unknown.
-pub(crate) fn bytes(value: Option<u64>) -> String {
-    value.map_or_else(|| "unknown".to_owned(), format_bytes)
+pub(crate) fn bytes(value: impl Into<Option<u64>>) -> String {
+    value.into().map_or_else(|| "unknown".to_owned(), format_bytes)
 }
 
 /// `950`, `1.2k`, `3M`.
