@@ -1,5 +1,6 @@
 //! Parses the values that users type, on the command line and in the console. Each error has an example.
 
+use crate::Name;
 use crate::text::counted;
 use xsan_types::{format_bytes, parse_bytes, parse_count, parse_duration, parse_rate};
 
@@ -65,6 +66,11 @@ pub fn new_size(text: &str) -> Result<NewSize, String> {
         Some(("-", less)) => size(less).map(NewSize::Minus),
         _ => size(text).map(NewSize::Exactly),
     }
+}
+
+/// The name of a volume, pool or node.
+pub fn name(text: &str) -> Result<String, String> {
+    text.parse::<Name>().map(Into::into).map_err(|error| error.to_string())
 }
 
 /// A count that fits `T`, for example `500` or `10k`.

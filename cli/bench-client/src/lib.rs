@@ -6,7 +6,7 @@
 
 mod latency;
 mod load;
-mod progress;
+pub mod progress;
 mod report;
 mod run;
 mod space;

@@ -6,13 +6,13 @@ use xsan_api::text::in_words;
 use xsan_types::format_bytes;
 
 /// Prints a line in place of the progress.
-pub(crate) fn note(text: &str) {
+pub fn note(text: &str) {
     show("");
     let _ = writeln!(stderr(), "{text}");
 }
 
 /// Replaces the progress line; an empty text removes it.
-pub(crate) fn show(text: &str) {
+pub fn show(text: &str) {
     if stderr().is_terminal() {
         let _ = write!(stderr(), "\r\x1b[K{text}");
     }

@@ -7,10 +7,11 @@ use crate::space::{self, Grant};
 use crate::volumes::{Volumes, remove_leftovers};
 use crate::workload::{MIB, Pattern, Shape, Workload};
 use crate::{Error, error};
-use clap::ValueEnum;
+use clap::{Args, ValueEnum, value_parser};
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{counted, exact_duration};
+use xsan_api::values::{name, seconds, size};
 use xsan_api::{ClusterStatus, CreateVolume, PoolStatus};
 use xsan_env::{Env, OsRuntime};
 use xsan_types::ErrorKind::{Invalid, NotFound};
@@ -23,33 +24,40 @@ const FREED_WITHIN: Duration = Duration::from_secs(30);
 /// The requests in flight while the volumes are filled, over all volumes.
 const FILL_DEPTH: u32 = 8;
 
-/// What to measure. `None` selects the default of each workload.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Args)]
+#[allow(missing_docs, reason = "clap would show it as the description of the command")]
 pub struct Options {
-    /// The workloads; none selects all.
-    pub workloads: Vec<Workload>,
-    /// The pool; `None`: that of the policy, or else as for any new volume.
-    pub pool: Option<String>,
-    /// The policy of the volumes; `None`: that of the pool.
-    pub policy: Option<String>,
-    /// The duration of each measurement.
-    pub time: Duration,
-    /// The number of volumes.
-    pub volumes: Option<u32>,
-    /// The size of each volume. It is rounded up to 1 MiB.
-    pub volume_bytes: Option<u64>,
-    /// The requests in flight on each volume.
-    pub queue_depth: Option<u32>,
+    /// Workloads to run. Default: all.
+    #[arg(value_enum, value_name = "WORKLOAD")]
+    workloads: Vec<Workload>,
+    /// Pool to measure. Default: as for `xsan volume create`.
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    pool: Option<String>,
+    /// Storage policy for the volumes. Default: the pool's policy.
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    policy: Option<String>,
+    /// Duration of each measurement.
+    #[arg(long = "for", value_name = "TIME", default_value = "30s", value_parser = seconds)]
+    time: u32,
+    /// Number of volumes, at most 1000. Default: set by the workload.
+    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u32).range(1..=1000))]
+    volumes: Option<u32>,
+    /// Size of each volume, for example 10GiB. Default: set by the workload.
+    #[arg(long, value_parser = size)]
+    size: Option<u64>,
+    /// Requests in flight on each volume, at most 128. Default: set by the workload.
+    #[arg(long, value_name = "COUNT", value_parser = value_parser!(u32).range(1..=128))]
+    queue_depth: Option<u32>,
 }
 
 impl Options {
     fn shape(&self, workload: Workload) -> Shape {
         let default = workload.default_shape();
-        let bytes = self.volume_bytes.unwrap_or(default.volume_bytes);
+        let bytes = self.size.unwrap_or(default.volume_bytes);
         Shape {
-            volumes: self.volumes.unwrap_or(default.volumes).max(1),
+            volumes: self.volumes.unwrap_or(default.volumes),
             volume_bytes: bytes.div_ceil(MIB).max(1).saturating_mul(MIB),
-            queue_depth: self.queue_depth.unwrap_or(default.queue_depth).max(1),
+            queue_depth: self.queue_depth.unwrap_or(default.queue_depth),
         }
     }
 }
@@ -148,7 +156,7 @@ impl Bench {
         content: &Content,
         label: &str,
     ) -> Result<WorkloadResult, Error> {
-        let (shape, time) = (self.options.shape(workload), self.options.time);
+        let (shape, time) = (self.options.shape(workload), Duration::from_secs(self.options.time.into()));
         let [size, total, free] = [shape.volume_bytes, grant.total_bytes, grant.free_bytes].map(format_bytes);
         note(&format!(
             "{label}: filling {} of {size}; uses at most {total} of {free} free",

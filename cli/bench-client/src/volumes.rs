@@ -35,14 +35,13 @@ pub(crate) struct Volumes {
     names: Vec<String>,
     /// The request for the last of them. It outlives an interruption, because the volume may still appear.
     creating: Option<BoxFuture<'static, Result<xsan_api::VolumeSummary, Error>>>,
-    has_warned: bool,
 }
 
 impl Volumes {
     pub fn new(client: &Client, env: &Env) -> Self {
         // 53 bits survive every JSON parser.
         let (client, token, env) = (client.clone(), env.random() >> 11, env.clone());
-        Self { client, env, token, next_number: 1, names: Vec::new(), creating: None, has_warned: false }
+        Self { client, env, token, next_number: 1, names: Vec::new(), creating: None }
     }
 
     /// What the names of all its volumes begin with.
@@ -61,16 +60,6 @@ impl Volumes {
         self.creating = Some(Box::pin(async move { client.create_volume(&request).await }));
         self.finish_creating().await?;
         let volume = self.client.volume(&name).await?;
-        if volume.incomplete.is_none() {
-            if !std::mem::replace(&mut self.has_warned, true) {
-                progress::note(&format!(
-                    "warning: the volumes cannot be marked as temporary until all hosts are upgraded; if this command is killed, \
-                     delete the volumes {}* yourself",
-                    self.prefix()
-                ));
-            }
-            return Disk::connect(&volume.uri, &name, &name).await;
-        }
         let disk = Disk::connect(&volume.uri, &name, &format!("{name}{TOKEN_SEPARATOR}{token}")).await?;
         self.client.mark_incomplete(&name, &mark(BENCHMARK)).await?;
         Ok(disk)
@@ -105,11 +94,7 @@ impl Volumes {
     /// Describes the volumes that are left, and how to delete them.
     pub fn remainder(&self) -> Option<String> {
         let (count, prefix) = (counted(self.names.len(), "temporary volume"), self.prefix());
-        let advice = match self.has_warned {
-            true => "delete each with `xsan volume delete NAME --yes --now`",
-            false => "run `xsan bench --clean`",
-        };
-        (!self.names.is_empty()).then(|| format!("{count} named {prefix}* may be left; {advice}"))
+        (!self.names.is_empty()).then(|| format!("{count} named {prefix}* may be left; run `xsan bench --clean`"))
     }
 }
 

@@ -1,14 +1,10 @@
 //! Parsers for the arguments that several commands share.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use serde::de::DeserializeOwned;
+use xsan_api::FailureDomain;
 pub use xsan_api::values::*;
-use xsan_api::{FailureDomain, Name, OnFull, UnprotectedWrites};
 use xsan_types::{Scheme, SchemeError};
-
-/// The name of a volume, pool or node.
-pub fn name(text: &str) -> Result<String, String> {
-    text.parse::<Name>().map(Into::into).map_err(|error| error.to_string())
-}
 
 /// `VOLUME@SNAPSHOT`.
 #[derive(Clone, Debug)]
@@ -38,15 +34,11 @@ pub fn name_or_snapshot(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// What happens to writes while a pool is full.
-pub fn on_full() -> impl TypedValueParser<Value = OnFull> {
-    PossibleValuesParser::new(["error", "wait"]).map(|text| if text == "wait" { OnFull::Wait } else { OnFull::Error })
-}
-
-/// What happens to writes during an outage that find no space for their redundancy.
-pub fn unprotected_writes() -> impl TypedValueParser<Value = UnprotectedWrites> {
-    let setting = |text: String| if text == "wait" { UnprotectedWrites::Wait } else { UnprotectedWrites::Allow };
-    PossibleValuesParser::new(["allow", "wait"]).map(setting)
+/// One of these words, which are the API's names for the variants of `T`.
+pub fn word<T: DeserializeOwned + Clone + Send + Sync + 'static>(
+    words: &[&'static str],
+) -> impl TypedValueParser<Value = T> + use<T> {
+    PossibleValuesParser::new(words).try_map(|word| serde_json::from_value(word.into()))
 }
 
 /// Parses a failure domain.
@@ -74,6 +66,10 @@ mod tests {
         assert_eq!(name("vm1"), Ok("vm1".into()));
         for wrong in ["", "vm1/", "p1?x", "a b", "..", "%70"] {
             assert!(name(wrong).is_err(), "{wrong:?}");
+        }
+        assert_eq!(name_or_snapshot("vm1@monday"), Ok("vm1@monday".into()));
+        for wrong in ["", "@monday", "vm1@", "a/b@monday"] {
+            assert!(name_or_snapshot(wrong).is_err(), "{wrong:?}");
         }
     }
 }

@@ -4,11 +4,9 @@ use crate::failure::Failure;
 use crate::output;
 use std::io::IsTerminal;
 use std::time::Duration;
-use xsan_api::AtRisk;
-use xsan_api::LossQuery;
 use xsan_api::client::Call;
-use xsan_api::client::Client;
 use xsan_api::text::counted;
+use xsan_api::{AtRisk, LossQuery};
 use xsan_env::os;
 
 /// How often, and how many times, the daemon is asked while volumes are being checked.
@@ -47,11 +45,6 @@ pub fn accept_data_loss(message: &str, alternatives: &str) -> Result<(), Failure
     Err(Failure::would_lose_data(message, alternatives))
 }
 
-/// Describes the data that is lost with a device, if any. Waits for volumes that are being checked.
-pub async fn loss_without(client: &Client, device: &str) -> Result<Option<String>, Failure> {
-    loss_of(client.device_data_loss(device)).await
-}
-
 /// Gets consent to the loss that `call` lists, and returns whether it was needed. If `--accept-data-loss` has
 /// `accepted` it beforehand, the loss is only named.
 pub async fn to_loss(call: Call<'_, LossQuery, Vec<AtRisk>>, accepted: bool) -> Result<bool, Failure> {
@@ -63,7 +56,8 @@ pub async fn to_loss(call: Call<'_, LossQuery, Vec<AtRisk>>, accepted: bool) -> 
     loss_of(call).await?.map_or(Ok(false), |loss| accept_data_loss(&loss, xsan_api::AVOID_DATA_LOSS).map(|()| true))
 }
 
-async fn loss_of(call: Call<'_, LossQuery, Vec<AtRisk>>) -> Result<Option<String>, Failure> {
+/// Describes the loss that `call` lists, if any. Waits for volumes that are being checked.
+pub(crate) async fn loss_of(call: Call<'_, LossQuery, Vec<AtRisk>>) -> Result<Option<String>, Failure> {
     let mut asked = 0;
     loop {
         let at_risk = call.clone().await?;

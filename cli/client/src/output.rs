@@ -59,6 +59,13 @@ pub fn remark(text: &str) {
     let _ = writeln!(std::io::stderr().lock(), "{text}");
 }
 
+/// A [`remark`] about something that succeeds, but may not be what the user wants.
+#[macro_export]
+macro_rules! warning {
+    ($($part:tt)*) => { $crate::output::remark(&format!("warning: {}", format_args!($($part)*))) };
+}
+pub use crate::warning;
+
 /// Prints an error on stderr.
 pub fn error(output: Output, error: &ApiError) {
     match output {
@@ -89,19 +96,54 @@ pub fn done(output: Output, value: &impl Serialize, sentence: &str) {
     show(output, value, || put(sentence));
 }
 
-/// Prints a result whose text is a [`table`], or `if_empty`.
-pub fn list<T: Serialize>(
-    output: Output,
-    items: &[T],
-    if_empty: &str,
-    header: &[&str],
-    numbers: &[usize],
-    row: impl Fn(&T) -> Vec<String>,
-) {
-    show(output, &items, || match items {
-        [] => put(if_empty),
-        _ => table(header, numbers, items.iter().map(row).collect()),
-    });
+/// Prints a result whose text is a table, or `if_empty`.
+pub fn list<T: Serialize>(output: Output, items: &[T], if_empty: &str, columns: &[Column<T>]) {
+    show(output, &items, || if items.is_empty() { put(if_empty) } else { rows(items, columns) });
+}
+
+/// A column of a table whose rows are `T`.
+pub struct Column<T> {
+    heading: &'static str,
+    is_number: bool,
+    cell: fn(&T) -> String,
+}
+
+/// A column that is aligned to the left.
+pub const fn text<T>(heading: &'static str, cell: fn(&T) -> String) -> Column<T> {
+    Column { heading, is_number: false, cell }
+}
+
+/// A column that is aligned to the right.
+pub const fn number<T>(heading: &'static str, cell: fn(&T) -> String) -> Column<T> {
+    Column { heading, is_number: true, cell }
+}
+
+/// Prints a table with one row for each item.
+pub fn rows<T>(items: &[T], columns: &[Column<T>]) {
+    let header = Vec::from_iter(columns.iter().map(|column| column.heading));
+    let numbers = Vec::from_iter((0..columns.len()).filter(|at| columns[*at].is_number));
+    let row = |item| columns.iter().map(|column| (column.cell)(item)).collect();
+    table(&header, &numbers, items.iter().map(row).collect());
+}
+
+/// A cell that may have no value.
+pub fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// A cell with any number of names.
+pub fn joined(names: &[String]) -> String {
+    or_dash((!names.is_empty()).then(|| names.join(", ")))
+}
+
+/// A cell with the word that JSON has for a variant.
+pub fn word(variant: &impl Serialize) -> String {
+    or_dash(serde_json::json!(variant).as_str())
+}
+
+/// A cell with a truth value.
+pub fn yes_or_no(value: bool) -> String {
+    if value { "yes" } else { "no" }.to_owned()
 }
 
 /// A configured duration, without rounding and in a form that flags accept: `90s` is `1m30s`.

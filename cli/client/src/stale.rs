@@ -1,8 +1,7 @@
 //! Warns of results that a daemon without quorum has given, so that no command has to.
 
-use std::io::Write;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use xsan_env::Mutex;
 
 pub(crate) const CAVEAT: &str =
     "this host cannot reach a metadata quorum, so its information may be out of date or incomplete";
@@ -11,29 +10,26 @@ pub(crate) const CAVEAT: &str =
 const RELEVANT_FOR: Duration = Duration::from_secs(5);
 
 /// When the newest stale response arrived, unless a warning has followed.
-fn noted() -> MutexGuard<'static, Option<Instant>> {
-    static NOTED: Mutex<Option<Instant>> = Mutex::new(None);
-    NOTED.lock().unwrap_or_else(PoisonError::into_inner)
-}
+static NOTED: Mutex<Option<Instant>> = Mutex::new(None);
 
 /// Records a stale response. Pass it to [`Client::on_stale_response`](xsan_api::client::Client::on_stale_response).
 pub fn note() {
-    *noted() = Some(Instant::now());
+    *NOTED.lock() = Some(Instant::now());
 }
 
 /// Whether the next result is based on a stale response.
 pub fn is_pending() -> bool {
-    noted().is_some_and(|at| at.elapsed() < RELEVANT_FOR)
+    NOTED.lock().is_some_and(|at| at.elapsed() < RELEVANT_FOR)
 }
 
 /// As [`is_pending`], for a caller that gives the warning.
 pub(crate) fn take() -> bool {
-    noted().take().is_some_and(|at| at.elapsed() < RELEVANT_FOR)
+    NOTED.lock().take().is_some_and(|at| at.elapsed() < RELEVANT_FOR)
 }
 
 /// Prints the pending warning, if any. [`show`](crate::output::show) calls it after each result.
 pub fn warn() {
     if take() {
-        let _ = writeln!(std::io::stderr().lock(), "warning: {CAVEAT}; see `xsan health`");
+        crate::warning!("{CAVEAT}; see `xsan health`");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use xsan_api::client::{ClientError, escape};
-use xsan_api::{ApiError, Name};
+use xsan_api::{ApiError, values};
 use xsan_types::ErrorKind;
 
 /// Names and values, in the order of the request.
@@ -35,7 +35,7 @@ impl Fields {
 
 /// The name of a volume, snapshot, pool or policy.
 pub(crate) fn name(text: &str) -> Result<String, ClientError> {
-    Ok(labelled("name", text.parse::<Name>())?.into())
+    labelled("name", values::name(text))
 }
 
 /// The items of a list with commas.

@@ -1,7 +1,6 @@
 //! `xsan audit`, and the filters of `xsan events`.
 
 use crate::{Failure, Output, arguments, output};
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{AuditEntry, AuditQuery, AuditResult, Event, EventQuery, PAGE_MAX};
@@ -14,7 +13,7 @@ pub struct AuditArgs {
     #[arg(long)]
     actor: Option<String>,
     /// Only requests with this result.
-    #[arg(long, value_parser = result())]
+    #[arg(long, value_parser = arguments::word::<AuditResult>(&AuditResult::ALL.map(AuditResult::name)))]
     result: Option<AuditResult>,
     /// Only requests whose path, parameters, error or address contain this text, such as the name of a volume.
     #[arg(long, value_name = "TEXT")]
@@ -39,12 +38,6 @@ pub struct EventFilter {
     /// Only events that are at most this old, for example 2h or 7d.
     #[arg(long, value_name = "DURATION", value_parser = arguments::seconds, conflicts_with = "follow")]
     since: Option<u32>,
-}
-
-fn result() -> impl TypedValueParser<Value = AuditResult> {
-    let named =
-        |name: String| AuditResult::ALL.into_iter().find(|result| result.name() == name).ok_or("no such result");
-    PossibleValuesParser::new(AuditResult::ALL.map(AuditResult::name)).try_map(named)
 }
 
 fn millis_ago(seconds: u32) -> u64 {

@@ -1,9 +1,9 @@
 //! `xsan backup schedule`: backups that the cluster runs (docs/use/backup-schedules.md).
 
-use super::arguments::{count, name, seconds, seconds_or_never, time_of_day};
-use super::output::{self, line};
+use super::arguments::{count, name, seconds, seconds_or_never, time_of_day, word};
+use super::output::{self, Column, line, text};
 use super::{Failure, Output, refused};
-use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use xsan_api::client::Client;
@@ -130,28 +130,15 @@ pub struct SetArgs {
     exclude_none: bool,
     /// Whether to freeze the guest. With `if-possible`, the default, a guest that cannot be frozen gets a crash-consistent
     /// backup; with `required`, the backup fails.
-    #[arg(long, value_parser = freeze_mode(), value_name = "MODE")]
+    #[arg(long, value_parser = word::<FreezeMode>(&["if-possible", "required", "never"]), value_name = "MODE")]
     freeze: Option<FreezeMode>,
     /// Interval between verifications of the schedule's backups, or `never`. Default for a new schedule: 1w.
     #[arg(long, value_parser = seconds_or_never, value_name = "TIME")]
     verify_every: Option<u32>,
     /// With `quick`, the default, a verification reads the indexes and checks that all data is present. With `full`, it
     /// reads every byte.
-    #[arg(long, value_parser = verify_depth(), value_name = "DEPTH")]
+    #[arg(long, value_parser = word::<VerifyDepth>(&["quick", "full"]), value_name = "DEPTH")]
     verify_depth: Option<VerifyDepth>,
-}
-
-fn verify_depth() -> impl TypedValueParser<Value = VerifyDepth> {
-    PossibleValuesParser::new(["quick", "full"])
-        .map(|text| if text == "full" { VerifyDepth::Full } else { VerifyDepth::Quick })
-}
-
-fn freeze_mode() -> impl TypedValueParser<Value = FreezeMode> {
-    PossibleValuesParser::new(["if-possible", "required", "never"]).map(|text| match text.as_str() {
-        "required" => FreezeMode::Required,
-        "never" => FreezeMode::Never,
-        _ => FreezeMode::IfPossible,
-    })
 }
 
 fn absolute(text: &str) -> Result<String, String> {
@@ -167,13 +154,7 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
     match command {
         ScheduleCommand::Set(args) => set(client, *args, output).await?,
         ScheduleCommand::List => {
-            let header = ["schedule", "volumes", "repository", "every", "last backup started", "state"];
-            output::list(output, &list(client).await?, "no backup schedules", &header, &[], |info| {
-                let last = info.last_success.as_ref().map_or_else(|| "never".into(), |it| time_of(it.started_millis));
-                let every = output::duration(info.every_seconds.into());
-                let volumes = if info.all_guests { "those of all guests".into() } else { info.volumes.join(", ") };
-                vec![info.name.clone(), volumes, info.place.clone(), every, last, state(info)]
-            });
+            output::list(output, &client.list_backup_schedules().await?, "no backup schedules", COLUMNS);
         }
         ScheduleCommand::Show { name } => {
             let info = find(client, &name).await?;
@@ -188,7 +169,7 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
             }
             if wait {
                 let run = wait_for(client, &name, requested.attempt).await?;
-                let infos = list(client).await.unwrap_or_default();
+                let infos = client.list_backup_schedules().await.unwrap_or_default();
                 for skipped in infos.iter().filter(|info| info.name == name).flat_map(|info| &info.skipped) {
                     output::remark(&format!("warning: volume {} is skipped: it is {}", skipped.name, skipped.reason));
                 }
@@ -238,13 +219,12 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         verify_every_seconds: args.verify_every,
         verify_depth: args.verify_depth,
     };
-    let old = list(client).await?.into_iter().find(|info| info.name == args.name);
+    let old = client.list_backup_schedules().await?.into_iter().find(|info| info.name == args.name);
     let set = client.set_backup_schedule(&args.name, &request).await?;
     if let Some(old) = old {
-        let command = command!("backup schedule set {}", args.name).to_string();
-        super::retention::warn_if_shorter("backups", &command, rule(&old), rule(&set.schedule));
-        let (before, after) = (old.time_zone.as_deref(), set.schedule.time_zone.as_deref());
-        super::retention::warn_if_zone_changed("backups", &command, rule(&old), before, after);
+        let command = command!("backup schedule set {}", args.name);
+        let zones = [old.time_zone.as_deref(), set.schedule.time_zone.as_deref()];
+        super::retention::warn_of_change("backups", &command, [&old, &set.schedule].map(rule), zones);
     }
     output::show(output, &set, || show(&set.schedule));
     super::warnings::warn_of(client, HealthCode::BACKUP_UNENCRYPTED, &args.name).await;
@@ -268,12 +248,8 @@ fn rule(info: &BackupScheduleInfo) -> xsan_api::SetSchedule {
     xsan_api::SetSchedule { every_seconds, keep, daily, weekly }
 }
 
-async fn list(client: &Client) -> Result<Vec<BackupScheduleInfo>, Failure> {
-    Ok(client.list_backup_schedules().await?)
-}
-
 async fn find(client: &Client, name: &str) -> Result<BackupScheduleInfo, Failure> {
-    let found = list(client).await?.into_iter().find(|info| info.name == name);
+    let found = client.list_backup_schedules().await?.into_iter().find(|info| info.name == name);
     Ok(found.ok_or_else(|| xsan_api::ApiError::not_found("backup schedule", name))?)
 }
 
@@ -414,11 +390,7 @@ fn show(info: &BackupScheduleInfo) {
     }
     if !info.guests.is_empty() {
         output::put("");
-        output::table(
-            &["guest", "node", "volumes", "last backup", "remarks"],
-            &[],
-            info.guests.iter().map(guest_row).collect(),
-        );
+        output::rows(&info.guests, GUEST_COLUMNS);
     }
 }
 
@@ -438,8 +410,21 @@ fn show_verification(verification: &VerificationInfo) {
         .for_each(|failure| line!("              the last attempt failed: {}", summary(failure)));
 }
 
-fn guest_row(guest: &ScheduledGuestInfo) -> Vec<String> {
-    let last = guest.last_success_millis.map_or_else(|| "never".to_owned(), time_of);
-    let remarks = Vec::from_iter(guest.error.iter().chain(&guest.omissions).map(String::as_str)).join("; ");
-    vec![guest.name.clone(), guest.node.clone(), guest.volumes.join(", "), last, remarks]
-}
+const COLUMNS: &[Column<BackupScheduleInfo>] = &[
+    text("schedule", |it| it.name.clone()),
+    text("volumes", |it| if it.all_guests { "those of all guests".into() } else { it.volumes.join(", ") }),
+    text("repository", |it| it.place.clone()),
+    text("every", |it| output::duration(it.every_seconds.into())),
+    text("last backup started", |it| {
+        it.last_success.as_ref().map_or("never".into(), |run| time_of(run.started_millis))
+    }),
+    text("state", state),
+];
+
+const GUEST_COLUMNS: &[Column<ScheduledGuestInfo>] = &[
+    text("guest", |it| it.name.clone()),
+    text("node", |it| it.node.clone()),
+    text("volumes", |it| it.volumes.join(", ")),
+    text("last backup", |it| it.last_success_millis.map_or("never".into(), time_of)),
+    text("remarks", |it| [it.error.as_slice(), &it.omissions].concat().join("; ")),
+];

@@ -1,5 +1,6 @@
 //! `xsan certificate`: the certificates with which nodes authenticate each other.
 
+use crate::output::{Column, number, text};
 use crate::{Failure, Output, arguments, output, refused};
 use std::time::Duration;
 use xsan_api::client::Client;
@@ -39,7 +40,7 @@ pub async fn run(client: &Client, command: CertificateCommand, format: Output) -
     match command {
         CertificateCommand::List => {
             let all = client.list_certificates().await?;
-            output::list(format, &all, "no nodes", &["NODE", "GENERATION", "ROTATED", "STATE"], &[1], row);
+            output::list(format, &all, "no nodes", COLUMNS);
             Ok(())
         }
         CertificateCommand::Rotate { nodes, all, timeout } => {
@@ -53,15 +54,16 @@ pub async fn run(client: &Client, command: CertificateCommand, format: Output) -
     }
 }
 
-fn row(info: &NodeCertificateInfo) -> Vec<String> {
-    let state = match (info.pending, info.online) {
-        (false, _) => "current",
-        (true, true) => "rotating",
-        (true, false) => "rotates when the node returns",
-    };
-    let rotated = info.rotated_millis.map_or_else(|| "never".to_owned(), time_of);
-    vec![info.node.clone(), info.generation.to_string(), rotated, state.to_owned()]
-}
+const COLUMNS: &[Column<NodeCertificateInfo>] = &[
+    text("NODE", |it| it.node.clone()),
+    number("GENERATION", |it| it.generation.to_string()),
+    text("ROTATED", |it| it.rotated_millis.map_or("never".into(), time_of)),
+    text("STATE", |it| match (it.pending, it.online) {
+        (false, _) => "current".into(),
+        (true, true) => "rotating".into(),
+        (true, false) => "rotates when the node returns".into(),
+    }),
+];
 
 /// Follows the rotations until those of all online nodes are complete.
 async fn wait(

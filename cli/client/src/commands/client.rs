@@ -5,6 +5,7 @@ mod files;
 use self::files::Files;
 use crate::arguments::name;
 use crate::consent::confirm;
+use crate::output::{Column, number, or_dash, text};
 use crate::{Failure, Output, output};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -80,8 +81,7 @@ pub async fn run(client: &Client, command: ClientCommand, output: Output) -> Res
         ClientCommand::Rotate(args) => issue(client, args, false, output).await?,
         ClientCommand::List => {
             let clients = client.list_clients().await?;
-            let header = ["client", "state", "certificates", "newest issued", "newest SHA-256"];
-            output::list(output, &clients, "no clients; create one with `xsan client create NAME`", &header, &[2], row);
+            output::list(output, &clients, "no clients; create one with `xsan client create NAME`", COLUMNS);
         }
         ClientCommand::Retire(Confirmed { name, yes }) => {
             confirm(yes, &format!("Guests that use an earlier certificate of client {name} will lose their disks."))?;
@@ -130,10 +130,10 @@ async fn issue(
     Ok(())
 }
 
-fn row(client: &ClientInfo) -> Vec<String> {
-    let (issued, fingerprint) = match client.certificates.last() {
-        Some(newest) => (time_of(newest.issued_millis), newest.fingerprint.chars().take(16).collect()),
-        None => ("-".to_owned(), "-".to_owned()),
-    };
-    vec![client.name.clone(), client.state.clone(), client.certificates.len().to_string(), issued, fingerprint]
-}
+const COLUMNS: &[Column<ClientInfo>] = &[
+    text("client", |it| it.name.clone()),
+    text("state", |it| it.state.clone()),
+    number("certificates", |it| it.certificates.len().to_string()),
+    text("newest issued", |it| or_dash(it.certificates.last().map(|newest| time_of(newest.issued_millis)))),
+    text("newest SHA-256", |it| or_dash(it.certificates.last().map(|newest| format!("{:.16}", newest.fingerprint)))),
+];

@@ -3,6 +3,7 @@
 use super::consent::confirm;
 use super::moves::redundancy_caveat;
 use super::{Failure, Output, classes, consent, moves, output, warnings};
+use crate::output::{Column, number, text};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use xsan_api::LossQuery;
@@ -123,7 +124,7 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
     match command {
         DeviceCommand::Scan(_) => unreachable!("done without a client"),
         DeviceCommand::List => list(client, output).await?,
-        DeviceCommand::Health => health(client, output).await?,
+        DeviceCommand::Health => output::list(output, &client.overview().await?.disks, "no devices", HEALTH),
         DeviceCommand::SetClass { class, devices, yes } => {
             let request = |dry_run| SetDeviceClass { devices: devices.clone(), class: class.clone(), dry_run };
             let plan = classes::change(|dry_run| client.set_device_class(&request(dry_run)), yes).await?;
@@ -260,7 +261,7 @@ async fn remove(
         let outcome: RemovedDevice = match send().await {
             // The end of a move has volumes checked again, and the daemon refuses until that is done.
             Err(ClientError::Refused(_)) if request.lost && !request.accept_data_loss => {
-                consent::loss_without(client, device).await?;
+                consent::loss_of(client.device_data_loss(device)).await?;
                 send().await?
             }
             outcome => outcome?,
@@ -304,23 +305,15 @@ async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn health(client: &Client, output: Output) -> Result<(), Failure> {
-    let overview = client.overview().await?;
-    let row = |disk: &DiskHealth| {
-        let device = disk.device.get(..8).unwrap_or(&disk.device);
-        let [read, write] = [disk.read_latency_us, disk.write_latency_us].map(|us| latency_in_words(us.unwrap_or(0)));
-        let slow = disk.slow.as_ref().map(|why| format!("slow: {why}"));
-        let remarks = slow
-            .into_iter()
-            .chain(disk.errors_in_words())
-            .chain(disk.smart.reason.clone())
-            .collect::<Vec<_>>()
-            .join("; ");
-        [disk.node.as_str(), device, disk.kind.in_text(), &read, &write, disk.smart.state.in_text(), &remarks]
-            .map(str::to_owned)
-            .into()
-    };
-    let header = ["node", "device", "kind", "mean read", "mean write", "SMART", "remarks"];
-    output::list(output, &overview.disks, "no devices", &header, &[3, 4], row);
-    Ok(())
-}
+const HEALTH: &[Column<DiskHealth>] = &[
+    text("node", |it| it.node.clone()),
+    text("device", |it| format!("{:.8}", it.device)),
+    text("kind", |it| it.kind.in_text().into()),
+    number("mean read", |it| latency_in_words(it.read_latency_us.unwrap_or(0))),
+    number("mean write", |it| latency_in_words(it.write_latency_us.unwrap_or(0))),
+    text("SMART", |it| it.smart.state.in_text().into()),
+    text("remarks", |it| {
+        let slow = it.slow.iter().map(|why| format!("slow: {why}"));
+        Vec::from_iter(slow.chain(it.errors_in_words()).chain(it.smart.reason.clone())).join("; ")
+    }),
+];

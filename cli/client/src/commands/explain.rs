@@ -2,6 +2,7 @@
 
 use super::arguments::{name, seconds};
 use super::{Failure, Output, output};
+use crate::output::{Column, line, number, text};
 use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
@@ -31,30 +32,26 @@ pub async fn run(client: &Client, args: ExplainArgs, output: Output) -> Result<(
     Ok(())
 }
 
-fn short(device: &str) -> &str {
-    device.get(..8).unwrap_or(device)
-}
+const COLUMNS: &[Column<DeviceLatency>] = &[
+    text("node", |it| it.node.clone()),
+    text("device", |it| format!("{:.8}", it.device)),
+    number("mean read", |it| in_words(it.read_us)),
+    number("mean write", |it| in_words(it.write_us)),
+    number("mean flush", |it| in_words(it.flush_us)),
+];
 
 fn print(found: &Explanation) {
-    output::put(&format!("{}, mean latency {}", counted(found.reads, "read"), in_words(found.read_us)));
-    output::put(&format!("{}, mean latency {}", counted(found.writes, "write"), in_words(found.write_us)));
+    line!("{}, mean latency {}", counted(found.reads, "read"), in_words(found.read_us));
+    line!("{}, mean latency {}", counted(found.writes, "write"), in_words(found.write_us));
     for (part, micros) in found.write_parts() {
-        output::put(&format!("  {part:<34}{:>10}", in_words(micros)));
+        line!("  {part:<34}{:>10}", in_words(micros));
     }
     if found.held_us > 0 {
-        output::put(&format!("policy limits added {} per request", in_words(found.held_us)));
+        line!("policy limits added {} per request", in_words(found.held_us));
     }
     if found.gave_way_us > 0 {
-        output::put(&format!("throttling for other guests added {} per request", in_words(found.gave_way_us)));
+        line!("throttling for other guests added {} per request", in_words(found.gave_way_us));
     }
-    let row = |device: &DeviceLatency| {
-        let times = [device.read_us, device.write_us, device.flush_us].map(in_words);
-        [device.node.clone(), short(&device.device).to_owned()].into_iter().chain(times).collect()
-    };
-    output::table(
-        &["node", "device", "mean read", "mean write", "mean flush"],
-        &[2, 3, 4],
-        found.devices.iter().map(row).collect(),
-    );
+    output::rows(&found.devices, COLUMNS);
     found.findings.iter().for_each(|finding| output::put(finding));
 }

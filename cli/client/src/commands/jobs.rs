@@ -1,9 +1,9 @@
 //! `xsan job` and `xsan scrub`: background work.
 
-use super::output::{self, line};
+use super::arguments::word;
+use super::output::{self, Column, line, number, or_dash, text};
 use super::{Failure, Output, stale, tier, warnings};
 use clap::Subcommand;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_api::client::Client;
@@ -26,13 +26,13 @@ pub enum JobCommand {
     Pause {
         /// `moves`: rebalancing between devices; no new rebuild starts, but a running one continues. `scrub`:
         /// scrubbing. `fetch`: those copies.
-        #[arg(value_parser = job_name())]
+        #[arg(value_parser = word::<Job>(JOBS))]
         job: Job,
     },
     /// Resume rebalancing, scrubbing, or the copies of instant restores and imports.
     Resume {
         /// `moves`: rebalancing and rebuilds. `scrub`: scrubbing. `fetch`: those copies.
-        #[arg(value_parser = job_name())]
+        #[arg(value_parser = word::<Job>(JOBS))]
         job: Job,
     },
     #[command(flatten)]
@@ -49,13 +49,7 @@ pub enum ScrubCommand {
     Report,
 }
 
-fn job_name() -> impl TypedValueParser<Value = Job> {
-    PossibleValuesParser::new(["moves", "scrub", "fetch"]).map(|text| match text.as_str() {
-        "moves" => Job::Moves,
-        "scrub" => Job::Scrub,
-        _ => Job::Fetch,
-    })
-}
+const JOBS: &[&str] = &["moves", "scrub", "fetch"];
 
 pub async fn job(client: &Client, command: JobCommand, output: Output) -> Result<(), Failure> {
     match command {
@@ -87,23 +81,26 @@ async fn pause(client: &Client, job: Job, paused: bool, output: Output) -> Resul
 }
 
 fn print(jobs: &[JobStatus], output: Output) {
-    let bytes = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), format_bytes);
-    let row = |job: &JobStatus| {
-        let rate = job.rate.map_or_else(|| "-".to_owned(), |rate| format!("{}/s", format_bytes(rate)));
-        let left = job.eta_seconds.map_or_else(|| "-".to_owned(), output::duration);
-        let state = match job.state.as_str() {
-            "runs" => "running",
-            "waits" => "waiting",
-            other => other,
-        };
-        let state = job.reason.as_ref().map_or_else(|| state.to_owned(), |reason| format!("{state}: {reason}"));
-        // A total of 0 is not known yet.
-        let total = job.total_bytes.filter(|total| *total > 0);
-        let done = job.done_bytes.filter(|done| *done > 0 || total.is_some());
-        vec![job.job.clone(), job.subject.clone(), bytes(done), bytes(total), rate, left, state]
-    };
-    let header = ["job", "target", "done", "total", "rate", "time left", "state"];
-    output::list(output, jobs, "no background jobs", &header, &[2, 3, 4, 5], row);
+    // A total of 0 is not known yet.
+    const COLUMNS: &[Column<JobStatus>] = &[
+        text("job", |it| it.job.clone()),
+        text("target", |it| it.subject.clone()),
+        number("done", |it| {
+            or_dash(it.done_bytes.filter(|done| *done > 0 || it.total_bytes > Some(0)).map(format_bytes))
+        }),
+        number("total", |it| or_dash(it.total_bytes.filter(|total| *total > 0).map(format_bytes))),
+        number("rate", |it| or_dash(it.rate.map(|rate| format!("{}/s", format_bytes(rate))))),
+        number("time left", |it| or_dash(it.eta_seconds.map(output::duration))),
+        text("state", |it| {
+            let state = match it.state.as_str() {
+                "runs" => "running",
+                "waits" => "waiting",
+                other => other,
+            };
+            it.reason.as_ref().map_or_else(|| state.to_owned(), |reason| format!("{state}: {reason}"))
+        }),
+    ];
+    output::list(output, jobs, "no background jobs", COLUMNS);
 }
 
 pub async fn scrub(client: &Client, command: ScrubCommand, output: Output) -> Result<(), Failure> {
@@ -119,7 +116,7 @@ pub async fn scrub(client: &Client, command: ScrubCommand, output: Output) -> Re
             output::done(output, &started, &text);
         }
         ScrubCommand::Report => {
-            let (status, tiers) = (client.status().await?, tier::fetch(client).await.unwrap_or_default());
+            let (status, tiers) = (client.status().await?, client.list_tiers().await.unwrap_or_default());
             let nodes = &status.nodes;
             let reports: BTreeMap<_, _> = nodes.iter().map(|node| (&node.name, &node.scrub)).collect();
             output::show(output, &reports, || {

@@ -1,11 +1,10 @@
 //! Labels and descriptions of volumes and snapshots.
 
-use super::output::{self, line};
+use super::output::{self, Column, line, number, text};
 use crate::{Failure, Output};
 use clap::Args;
-use xsan_api::VolumeQuery;
 use xsan_api::client::Client;
-use xsan_api::{ChangeLabels, Labels};
+use xsan_api::{ChangeLabels, Labels, VolumeQuery, VolumeSummary};
 use xsan_types::format_bytes;
 
 fn pair(text: &str) -> Result<(String, String), &'static str> {
@@ -89,24 +88,14 @@ pub(super) async fn list(client: &Client, filter: LabelFilter, output: Output) -
 /// Lists the volumes that match, without their status.
 pub(super) async fn find(client: &Client, selector: &[String], output: Output) -> Result<(), Failure> {
     let query = VolumeQuery { label: Some(selector.join(",")), ..VolumeQuery::default() };
-    let volumes = client.list_volumes().query(&query).await?;
-    output::list(
-        output,
-        &volumes,
-        "no volumes",
-        &["volume", "id", "size", "pool", "labels", "description"],
-        &[1, 2],
-        |it| {
-            let labels = it.labels.pairs().collect::<Vec<_>>().join(",");
-            vec![
-                it.name.clone(),
-                it.id.to_string(),
-                format_bytes(it.size),
-                it.pool.clone(),
-                labels,
-                it.labels.description.clone(),
-            ]
-        },
-    );
+    const COLUMNS: &[Column<VolumeSummary>] = &[
+        text("volume", |it| it.name.clone()),
+        number("id", |it| it.id.to_string()),
+        number("size", |it| format_bytes(it.size)),
+        text("pool", |it| it.pool.clone()),
+        text("labels", |it| Vec::from_iter(it.labels.pairs()).join(",")),
+        text("description", |it| it.labels.description.clone()),
+    ];
+    output::list(output, &client.list_volumes().query(&query).await?, "no volumes", COLUMNS);
     Ok(())
 }

@@ -25,7 +25,7 @@ struct Read {
 
 /// Prints what is known without reading the volume.
 pub(super) async fn show(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    let known = ask(client, name).await?;
+    let known = client.lost_data(name).await?;
     output::show(output, &known, || print_known(name, &known));
     Ok(())
 }
@@ -34,13 +34,9 @@ pub(super) async fn show(client: &Client, name: &str, output: Output) -> Result<
 pub(super) async fn read(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
     let progress = Progress::new(0);
     let unreadable = progress.during(find_unreadable(client, name, &progress)).await?;
-    let read = Read { known: ask(client, name).await?, unreadable };
+    let read = Read { known: client.lost_data(name).await?, unreadable };
     output::show(output, &read, || print_read(name, &read));
     Ok(())
-}
-
-async fn ask(client: &Client, name: &str) -> Result<LostData, Failure> {
-    Ok(client.lost_data(name).await?)
 }
 
 async fn find_unreadable(client: &Client, name: &str, progress: &Progress) -> Result<Vec<LostRange>, Failure> {

@@ -1,6 +1,7 @@
 //! `xsan volume map`, `unmap` and `mappings`, and the process behind each device. The work is done by `xsan_mapper`.
 
 use super::{Failure, Output, output};
+use crate::output::{Column, number, or_dash, text, yes_or_no};
 use crate::signals::Signals;
 use clap::{Args, Subcommand};
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +11,7 @@ use xsan_api::client::Client;
 use xsan_api::{Done, NBD_PORT};
 use xsan_env::os::OsRuntime;
 use xsan_mapper::control::{self, Info, Request};
-use xsan_mapper::mapping::{ExportName, Source, State};
+use xsan_mapper::mapping::{ExportName, Source};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -126,8 +127,7 @@ pub async fn run(client: Result<Client, Failure>, command: MappingCommand, outpu
                 control::info(&name).inspect_err(|error| output::remark(&format!("warning: {}", error.message))).ok()?
             });
             let all: Vec<Info> = found.collect();
-            let header = ["path", "device", "size", "access", "persistent", "state"];
-            output::list(output, &all, "no volume is mapped on this host", &header, &[2], row);
+            output::list(output, &all, "no volume is mapped on this host", COLUMNS);
             for Info { name, reason, .. } in all.iter().filter(|_| output == Output::Text) {
                 reason.iter().for_each(|reason| output::put(&format!("{name}: {reason}")));
             }
@@ -136,23 +136,14 @@ pub async fn run(client: Result<Client, Failure>, command: MappingCommand, outpu
     Ok(())
 }
 
-fn row(info: &Info) -> Vec<String> {
-    let state = match info.state {
-        State::Connected => "connected",
-        State::Waiting => "waiting",
-        State::Refused => "refused",
-        State::Fenced => "fenced",
-        State::Stopped => "stopped",
-    };
-    vec![
-        info.path.display().to_string(),
-        info.device.as_ref().map_or_else(|| "-".into(), |device| device.display().to_string()),
-        info.size.map_or_else(|| "-".into(), format_bytes),
-        if info.read_only { "read-only" } else { "read-write" }.into(),
-        if info.persistent { "yes" } else { "no" }.into(),
-        state.into(),
-    ]
-}
+const COLUMNS: &[Column<Info>] = &[
+    text("path", |it| it.path.display().to_string()),
+    text("device", |it| or_dash(it.device.as_ref().map(|device| device.display()))),
+    number("size", |it| or_dash(it.size.map(format_bytes))),
+    text("access", |it| if it.read_only { "read-only" } else { "read-write" }.into()),
+    text("persistent", |it| yes_or_no(it.persistent)),
+    text("state", |it| output::word(&it.state)),
+];
 
 /// Waits for the device of a volume that was resized, and warns if it does not follow.
 pub(super) async fn follow_resize(volume: &str, size: u64) {

@@ -35,6 +35,7 @@ mod requested_jobs;
 mod reservable;
 mod retention;
 mod salvage;
+mod settings;
 pub mod shutdown;
 pub mod snapshot;
 mod sources;

@@ -1,7 +1,7 @@
 //! Waits for data moves, and shows their progress.
 
 use super::{Failure, output};
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
@@ -42,7 +42,7 @@ pub(super) async fn wait_for_evacuation(
             None => progress_line(&others),
         };
         if is_terminal {
-            let _ = write!(std::io::stderr().lock(), "\r\x1b[K{line}");
+            xsan_bench_client::progress::show(&line);
         } else if line != last {
             output::remark(&line);
         }

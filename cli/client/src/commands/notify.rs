@@ -1,8 +1,8 @@
 //! `xsan notify`: where the cluster reports its problems.
 
-use crate::arguments::{name, seconds};
+use crate::arguments::{name, seconds, word};
+use crate::output::{Column, or_dash, text};
 use crate::{Failure, Output, line, output, refused};
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ pub enum NotifyCommand {
         #[command(flatten)]
         target: UrlArgs,
         /// The form of the messages.
-        #[arg(long, default_value = "json", value_parser = named(&NotificationKind::NAMED[1..5]))]
+        #[arg(long, default_value = "json", value_parser = word::<NotificationKind>(&["json", "slack", "gotify", "ntfy"]))]
         format: NotificationKind,
         /// File with the key that signs JSON, or with the token of Gotify or ntfy.
         #[arg(long, value_name = "FILE")]
@@ -87,7 +87,7 @@ pub struct MailArgs {
     #[arg(long, value_name = "HOST[:PORT]")]
     server: String,
     /// Protection of the connection. Default: `tls` for port 465, otherwise `starttls`.
-    #[arg(long, value_parser = named(&MailSecurity::NAMED))]
+    #[arg(long, value_parser = word::<MailSecurity>(&["starttls", "tls", "none"]))]
     security: Option<MailSecurity>,
     /// Name to log in with.
     #[arg(long, requires = "password_file")]
@@ -145,61 +145,45 @@ pub struct ProblemArgs {
     subject: Option<String>,
 }
 
-fn named<T: Copy + Send + Sync>(all: &'static [(&'static str, T)]) -> impl TypedValueParser<Value = T> {
-    let value = |text: String| all.iter().find(|(name, _)| *name == text).expect("a possible value").1;
-    PossibleValuesParser::new(all.iter().map(|(name, _)| *name)).map(value)
-}
-
 fn read(path: Option<PathBuf>) -> Result<Option<String>, Failure> {
     let text = |path: &Path| read_text(path, FILE_BYTES_MAX).map(|text| text.trim().to_owned());
     path.map(|path| text(&path).map_err(Failure::io(format!("cannot read {}", path.display())))).transpose()
 }
 
+impl Filter {
+    fn request(
+        self,
+        name: String,
+        kind: NotificationKind,
+        ca_file: Option<PathBuf>,
+    ) -> Result<CreateNotificationTarget, Failure> {
+        let Self { errors_only, delay, cluster_name } = self;
+        let (url, mail, secret, ca, seconds) = (None, None, None, read(ca_file)?, Some(delay));
+        Ok(CreateNotificationTarget { name, kind, url, mail, secret, ca, cluster_name, errors_only, seconds })
+    }
+}
+
 impl UrlArgs {
-    fn request(self, kind: NotificationKind, seconds: u32) -> Result<CreateNotificationTarget, Failure> {
-        let (name, url, ca) = (self.name, self.url.or(read(self.url_file)?), read(self.ca_file)?);
-        let (mail, secret, cluster_name, errors_only) = Default::default();
-        Ok(CreateNotificationTarget {
-            name,
-            kind,
-            url,
-            mail,
-            secret,
-            ca,
-            cluster_name,
-            errors_only,
-            seconds: Some(seconds),
-        })
+    fn request(self, kind: NotificationKind, filter: Filter) -> Result<CreateNotificationTarget, Failure> {
+        let url = self.url.or(read(self.url_file)?);
+        Ok(CreateNotificationTarget { url, ..filter.request(self.name, kind, self.ca_file)? })
     }
 }
 
 pub async fn run(client: &Client, command: NotifyCommand, output: Output) -> Result<(), Failure> {
     match command {
         NotifyCommand::AddMail(MailArgs { name, server, security, user, password_file, from, to, ca_file, filter }) => {
-            let request = CreateNotificationTarget {
-                name,
-                kind: NotificationKind::Mail,
-                url: None,
-                mail: Some(MailSettings { server, security, user, from, to }),
-                secret: read(password_file)?,
-                ca: read(ca_file)?,
-                cluster_name: filter.cluster_name,
-                errors_only: filter.errors_only,
-                seconds: Some(filter.delay),
-            };
-            add(client, request, output).await
+            let (mail, secret) = (Some(MailSettings { server, security, user, from, to }), read(password_file)?);
+            let request = filter.request(name, NotificationKind::Mail, ca_file)?;
+            add(client, CreateNotificationTarget { mail, secret, ..request }, output).await
         }
-        NotifyCommand::AddWebhook {
-            target,
-            format,
-            secret_file,
-            filter: Filter { errors_only, delay, cluster_name },
-        } => {
-            let (secret, request) = (read(secret_file)?, target.request(format, delay)?);
-            add(client, CreateNotificationTarget { secret, cluster_name, errors_only, ..request }, output).await
+        NotifyCommand::AddWebhook { target, format, secret_file, filter } => {
+            let (secret, request) = (read(secret_file)?, target.request(format, filter)?);
+            add(client, CreateNotificationTarget { secret, ..request }, output).await
         }
         NotifyCommand::AddHeartbeat { target, every } => {
-            add(client, target.request(NotificationKind::Heartbeat, every)?, output).await
+            let filter = Filter { errors_only: false, delay: every, cluster_name: None };
+            add(client, target.request(NotificationKind::Heartbeat, filter)?, output).await
         }
         NotifyCommand::Test { name, all_hosts } => test(client, &name, all_hosts, output).await,
         NotifyCommand::List => list(client, output).await,
@@ -242,16 +226,19 @@ fn muted(mute: &MuteInfo) -> String {
     mute.subject.iter().fold(mute.code.clone(), |code, subject| format!("{code} of {subject}"))
 }
 
+const COLUMNS: &[Column<NotificationTargetInfo>] = &[
+    text("target", |it| it.name.clone()),
+    text("kind", |it| it.kind.in_text().into()),
+    text("destination", |it| it.destination.clone()),
+    text("sends", NotificationTargetInfo::sends_in_text),
+    text("last incident message", |it| or_dash(it.last_sent_millis.map(time_of))),
+];
+
 async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     let targets = client.list_notification_targets().await?;
     let mutes = client.list_mutes().await?;
     output::show(output, &json!({ "targets": targets, "mutes": mutes }), || {
-        let row = |it: &NotificationTargetInfo| {
-            let last = it.last_sent_millis.map_or_else(|| "-".to_owned(), time_of);
-            vec![it.name.clone(), it.kind.in_text().to_owned(), it.destination.clone(), it.sends_in_text(), last]
-        };
-        let header = ["target", "kind", "destination", "sends", "last incident message"];
-        output::list(Output::Text, &targets, "no targets: failures send no notifications", &header, &[], row);
+        output::list(Output::Text, &targets, "no targets: failures send no notifications", COLUMNS);
         for (name, failure) in targets.iter().filter_map(|it| Some((&it.name, it.failure.as_ref()?))) {
             line!("target {name} is failing: {failure}");
         }

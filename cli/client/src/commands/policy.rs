@@ -1,16 +1,14 @@
-//! `xsan policy …`, and what `xsan pool set` and `xsan volume set` say about policies.
+//! `xsan policy …`, and the flags that assign a policy.
 
-use super::arguments::{count, erasure_scheme, failure_domain, is_word, name, rate, seconds};
-use super::reservable::ReservableArgs;
-use super::{Failure, Output, output, reservable};
-use clap::{Args, Subcommand};
+use super::arguments::{erasure_scheme, failure_domain, name};
+use super::output::{self, Column, joined, line, number, or_dash, text};
+use super::reservable::{self, ReservableArgs};
+use super::settings::{CHANGE, PolicySettings};
+use super::{Failure, Output};
+use clap::{ArgGroup, Args, Subcommand};
 use xsan_api::client::Client;
-use xsan_api::operation::Operation;
 use xsan_api::text::counted;
-use xsan_api::{
-    ChangePolicy, CreatePolicy, CreatePool, Done, FailureDomain, PolicyInfo, PolicyTerms, PoolStatus, SetPolicy,
-    parse_percent,
-};
+use xsan_api::{ChangePolicy, CreatePolicy, CreatePool, FailureDomain, PolicyInfo, PolicyTerms, PoolStatus, SetPolicy};
 use xsan_types::{Scheme, format_bytes};
 
 #[derive(Debug, Subcommand)]
@@ -69,12 +67,11 @@ pub enum PolicyCommand {
     Reservable(ReservableArgs),
 }
 
-#[derive(Clone, Debug, Args)]
-#[group(required = true, multiple = true)]
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new(CHANGE).required(true).multiple(true).args(["ec", "replicas", "failure_domain", "class"]))]
 pub struct TermArgs {
-    /// Pool for the policy's volumes, or `none`. Volumes that have the policy assigned directly move there online.
-    #[arg(long, value_name = "NAME", value_parser = name)]
-    pool: Option<String>,
+    #[command(flatten)]
+    settings: PolicySettings,
     /// Like --pool, but select the pool with this erasure coding scheme. The pool is created if necessary.
     #[arg(long, value_name = "K+M", value_parser = erasure_scheme, conflicts_with = "pool")]
     ec: Option<Scheme>,
@@ -87,67 +84,11 @@ pub struct TermArgs {
     /// Like --pool, but select the pool of this device class. With --ec or --replicas, it is created if necessary.
     #[arg(long, value_parser = name, conflicts_with = "pool")]
     class: Option<String>,
-    /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the next
-    /// flush. `persisted`: once they are durable. `none`: the policy does not set this.
-    #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted", "none"])]
-    ack: Option<String>,
-    /// Compress new data. Incompressible data is stored uncompressed.
-    #[arg(long)]
-    compress: bool,
-    /// Stop compressing new data. Existing data stays compressed until it is rewritten.
-    #[arg(long, conflicts_with = "compress")]
-    no_compress: bool,
-    /// Encrypt the policy's volumes. Existing data is encrypted online. Needs a cluster key: see `xsan key`.
-    #[arg(long)]
-    encrypt: bool,
-    /// Stop encrypting further volumes. Encrypted volumes stay encrypted.
-    #[arg(long, conflicts_with = "encrypt")]
-    no_encrypt: bool,
-    /// IOPS reserved for each volume, for example 2k, or `none`. See `xsan policy reservable`.
-    #[arg(long, value_name = "NUMBER", value_parser = number_or_none)]
-    min_iops: Option<u64>,
-    /// IOPS limit for each volume (reads plus writes), for example 10k, or `none`. Minimum: 10.
-    #[arg(long, value_name = "NUMBER", value_parser = number_or_none)]
-    max_iops: Option<u64>,
-    /// Throughput limit for each volume (reads plus writes), for example 500MB/s, or `none`. Minimum: 1MiB/s.
-    #[arg(long, value_name = "RATE", value_parser = rate_or_none)]
-    max_bandwidth: Option<u64>,
-    /// How long a volume can accumulate unused allowance to spend in a burst, for example 60s or 5m, or `none`.
-    #[arg(long, value_name = "TIME", value_parser = seconds_or_none)]
-    burst: Option<u64>,
-    /// Space reserved for each volume and its snapshots, as a percentage of the volume's size: 0 to 400, or `none`.
-    #[arg(long, value_name = "PERCENT", value_parser = |text: &str| or_none(text, parse_percent))]
-    space_reservation: Option<u64>,
-}
-
-/// What the API takes for no limit.
-const NONE: u64 = 0;
-
-fn or_none(text: &str, parse: impl FnOnce(&str) -> Result<u64, String>) -> Result<u64, String> {
-    match text {
-        text if is_word(text, "none") => Ok(NONE),
-        text => parse(text).map_err(|error| format!("{error}; or use `none`")),
-    }
-}
-
-fn number_or_none(text: &str) -> Result<u64, String> {
-    or_none(text, |text| {
-        Some(count::<u64>(text)?)
-            .filter(|number| *number > 0)
-            .ok_or_else(|| "use a number above 0, for example 10k".to_owned())
-    })
-}
-
-fn rate_or_none(text: &str) -> Result<u64, String> {
-    or_none(text, rate)
-}
-
-fn seconds_or_none(text: &str) -> Result<u64, String> {
-    or_none(text, |text| seconds(text).map(u64::from))
 }
 
 impl TermArgs {
     async fn terms(self, client: &Client) -> Result<PolicyTerms, Failure> {
+        let terms = PolicyTerms::from(&self.settings.0);
         let copies = self.replicas.map(Scheme::replica).transpose();
         let scheme = copies.map_err(|error| Failure::Usage(error.to_string(), None))?.or(self.ec);
         let pool = match (scheme, self.failure_domain, self.class.map(|class| class.to_ascii_lowercase())) {
@@ -156,19 +97,9 @@ impl TermArgs {
                 return Err(Failure::Usage("--failure-domain requires --ec K+M or --replicas N".into(), None));
             }
             (None, None, Some(class)) => Some(pool_of_class(client, &class).await?),
-            (None, None, None) => self.pool,
+            (None, None, None) => terms.pool.clone(),
         };
-        Ok(PolicyTerms {
-            min_iops: self.min_iops,
-            max_iops: self.max_iops,
-            max_bandwidth: self.max_bandwidth,
-            burst_seconds: self.burst,
-            space_reservation_percent: self.space_reservation,
-            pool,
-            ack: self.ack,
-            compress: (self.compress || self.no_compress).then_some(self.compress),
-            encrypt: (self.encrypt || self.no_encrypt).then_some(self.encrypt),
-        })
+        Ok(PolicyTerms { pool, ..terms })
     }
 }
 
@@ -213,8 +144,7 @@ pub async fn run(client: &Client, command: PolicyCommand, output: Output) -> Res
     match command {
         PolicyCommand::Create { name, terms } => {
             let request = CreatePolicy { name: name.clone(), terms: terms.terms(client).await? };
-            client.create_policy(&request).await?;
-            let made = client.policy(&name).await?;
+            let made = client.create_policy(&request).await?;
             output::done(output, &made, &format!("policy {name}: {}", in_text(&made.terms)));
         }
         PolicyCommand::Set { name, terms, allow_less_redundancy } => {
@@ -226,8 +156,8 @@ pub async fn run(client: &Client, command: PolicyCommand, output: Output) -> Res
             output::done(output, &now, &reported);
         }
         PolicyCommand::List => {
-            let policies = client.list_policies().await?;
-            output::show(output, &policies, || list(&policies));
+            let none = "no policies; create one with `xsan policy create NAME --max-iops 20k`";
+            output::list(output, &client.list_policies().await?, none, COLUMNS);
         }
         PolicyCommand::Show { name } => {
             let policy = client.policy(&name).await?;
@@ -257,80 +187,35 @@ fn in_text(terms: &PolicyTerms) -> String {
     if reported.is_empty() { "no settings".to_owned() } else { reported.join(", ") }
 }
 
-fn list(policies: &[PolicyInfo]) {
-    if policies.is_empty() {
-        return output::put("no policies; create one with `xsan policy create NAME --max-iops 20k`");
-    }
-    let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-    let row = |policy: &PolicyInfo| {
-        let PolicyTerms { min_iops, max_iops, max_bandwidth, burst_seconds, pool, ack, compress, encrypt, .. } =
-            policy.terms.clone();
-        vec![
-            policy.name.clone(),
-            or_none(pool),
-            or_none(ack),
-            or_none(compress.filter(|compress| *compress).map(|_| "yes".to_owned())),
-            or_none(encrypt.filter(|encrypt| *encrypt).map(|_| "yes".to_owned())),
-            or_none(min_iops.map(|least| least.to_string())),
-            or_none(max_iops.map(|most| most.to_string())),
-            or_none(max_bandwidth.map(|most| format!("{}/s", format_bytes(most)))),
-            or_none(burst_seconds.map(output::duration)),
-            or_none(policy.terms.space_reservation_percent.map(|percent| format!("{percent} %"))),
-            or_none(Some(policy.pools.join(", ")).filter(|pools| !pools.is_empty())),
-            policy.volumes.len().to_string(),
-        ]
-    };
-    let header = [
-        "policy",
-        "pool",
-        "ack",
-        "compress",
-        "encrypt",
-        "min IOPS",
-        "max IOPS",
-        "max bandwidth",
-        "burst",
-        "reserved space",
-        "default for",
-        "volumes",
-    ];
-    output::table(&header, &[5, 6, 7, 8, 9, 11], policies.iter().map(row).collect());
-}
+const COLUMNS: &[Column<PolicyInfo>] = &[
+    text("policy", |it| it.name.clone()),
+    text("pool", |it| or_dash(it.terms.pool.as_ref())),
+    text("ack", |it| or_dash(it.terms.ack.as_ref())),
+    text("compress", |it| or_dash((it.terms.compress == Some(true)).then_some("yes"))),
+    text("encrypt", |it| or_dash((it.terms.encrypt == Some(true)).then_some("yes"))),
+    number("min IOPS", |it| or_dash(it.terms.min_iops)),
+    number("max IOPS", |it| or_dash(it.terms.max_iops)),
+    number("max bandwidth", |it| or_dash(it.terms.max_bandwidth.map(|most| format!("{}/s", format_bytes(most))))),
+    number("burst", |it| or_dash(it.terms.burst_seconds.map(output::duration))),
+    number("reserved space", |it| or_dash(it.terms.space_reservation_percent.map(|percent| format!("{percent} %")))),
+    text("default for", |it| joined(&it.pools)),
+    number("volumes", |it| it.volumes.len().to_string()),
+];
 
 fn show(policy: &PolicyInfo) {
     let names = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-    output::put(&format!("policy      {}", policy.name));
-    output::put(&format!("settings    {}", in_text(&policy.terms)));
-    output::put(&format!("pools       {}", names(&policy.pools)));
-    output::put(&format!("volumes     {}", names(&policy.volumes)));
+    line!("policy      {}", policy.name);
+    line!("settings    {}", in_text(&policy.terms));
+    line!("pools       {}", names(&policy.pools));
+    line!("volumes     {}", names(&policy.volumes));
 }
 
-/// Sets or removes the policy of a pool or a volume, and says which.
-pub(super) async fn give(
-    client: &Client,
-    operation: Operation<(), SetPolicy, Done>,
-    name: &str,
-    request: SetPolicy,
-) -> Result<String, Failure> {
-    let reported = match &request.policy {
-        Some(policy) => format!("policy set to {policy}"),
-        None => "policy removed".to_owned(),
-    };
-    client.call(operation, &[name], &request).await?;
-    Ok(reported)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_limit_is_a_number_with_its_unit_or_none() {
-        assert_eq!(rate_or_none("500MB/s"), Ok(500 << 20));
-        assert_eq!((rate_or_none("none"), number_or_none("none"), seconds_or_none("none")), (Ok(0), Ok(0), Ok(0)));
-        assert_eq!((number_or_none("200"), seconds_or_none("1m")), (Ok(200), Ok(60)));
-        for wrong in ["0", "-1", "", "many"] {
-            assert!(number_or_none(wrong).is_err(), "{wrong:?}");
-        }
-    }
+/// The request that `--policy` or `--no-policy` asks for, and what it does in words.
+pub(super) fn assignment(
+    policy: Option<String>,
+    no_policy: bool,
+    allow_less_redundancy: bool,
+) -> Option<(SetPolicy, String)> {
+    let done = policy.as_ref().map(|policy| format!("policy set to {policy}"));
+    Some((SetPolicy { policy, allow_less_redundancy }, done.or(no_policy.then(|| "policy removed".to_owned()))?))
 }

@@ -247,8 +247,14 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
             let group = client.change_group(&name, &request).await?;
             output::done(output, &group, &format!("group {name} changed"));
         }
-        ReplicationCommand::List => show::list(client, output).await?,
-        ReplicationCommand::Show(group) => show::group(client, &group.name, output).await?,
+        ReplicationCommand::List => {
+            let none = "no replication groups; see `xsan replication invite --help`";
+            output::list(output, &client.list_groups().await?, none, show::GROUPS);
+        }
+        ReplicationCommand::Show(group) => {
+            let group = client.show_group(&group.name).await?;
+            output::show(output, &group, || show::group(&group));
+        }
         ReplicationCommand::Test { group, point, suffix } => {
             failover::test(client, &group.name, point, suffix, output).await?
         }
@@ -258,12 +264,15 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
             failover::definition(client, &group.name, suffix, point, output).await?
         }
         ReplicationCommand::Delete { group: GroupName { name }, yes } => {
-            show::get(client, &name).await?;
+            client.show_group(&name).await?;
             confirm(yes, &format!("Stop replicating group {name}? A new group would have to copy everything again."))?;
             let done = client.delete_group(&name).await?;
             output::done(output, &done, &format!("group {name} deleted at this site; its volumes stay"));
         }
-        ReplicationCommand::Peer(PeerCommand::List) => show::peers(client, output).await?,
+        ReplicationCommand::Peer(PeerCommand::List) => {
+            let peers = client.list_sites().await?;
+            output::show(output, &peers, || output::rows(&peers, show::PEERS));
+        }
         ReplicationCommand::Peer(PeerCommand::Set { peer, settings }) => {
             let changed = client.change_site(&peer, &ChangeSite::from(settings)).await?;
             output::done(output, &changed, &format!("peer {peer} changed"));

@@ -1,12 +1,13 @@
 //! `xsan backup repository`: the repositories that jobs and the console use.
 
 use crate::arguments::name;
+use crate::output::{Column, number, or_dash, text, yes_or_no};
 use crate::{Failure, Output, output};
 use clap::Subcommand;
 use std::path::Path;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::text::time_of;
-use xsan_api::{CreateRepository, Name, RepositoryInfo, command};
+use xsan_api::{BackupInfo, CreateRepository, Name, RepositoryInfo, command};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -40,8 +41,22 @@ pub enum RepositoryCommand {
     },
 }
 
+const COLUMNS: &[Column<RepositoryInfo>] = &[
+    text("repository", |it| it.name.clone()),
+    text("location", |it| or_dash(it.place.as_ref())),
+    text("encrypted", |it| yes_or_no(it.encrypted)),
+];
+
+const BACKUP_COLUMNS: &[Column<BackupInfo>] = &[
+    text("backup", |it| it.id.clone()),
+    text("volume", |it| it.volume.clone()),
+    text("content of", |it| time_of(it.made_at_millis)),
+    number("size", |it| format_bytes(it.size)),
+    number("sent", |it| format_bytes(it.sent_bytes)),
+    text("damaged", |it| yes_or_no(it.damaged)),
+];
+
 pub(super) async fn run(client: &Client, command: RepositoryCommand, output: Output) -> Result<(), Failure> {
-    let yes_or_no = |is: bool| if is { "yes" } else { "no" }.to_owned();
     match command {
         RepositoryCommand::Add { name, place, key_file } => {
             let text =
@@ -49,33 +64,11 @@ pub(super) async fn run(client: &Client, command: RepositoryCommand, output: Out
             let added = client.add_repository(&CreateRepository { name, place, key_file }).await?;
             output::done(output, &added, &text);
         }
-        RepositoryCommand::List => {
-            let all = client.list_repositories().await?;
-            output::list(output, &all, "no repositories", &["repository", "location", "encrypted"], &[], |it| {
-                vec![it.name.clone(), it.place.clone().unwrap_or_else(|| "-".to_owned()), yes_or_no(it.encrypted)]
-            });
-        }
+        RepositoryCommand::List => output::list(output, &client.list_repositories().await?, "no repositories", COLUMNS),
         RepositoryCommand::Show { name } => {
             let mut all = client.list_backups(&name).await?;
             all.sort_by_key(|backup| backup.made_at_millis);
-            output::list(
-                output,
-                &all,
-                "no backups",
-                &["backup", "volume", "content of", "size", "sent", "damaged"],
-                &[3, 4],
-                |it| {
-                    let (size, sent) = (format_bytes(it.size), format_bytes(it.sent_bytes));
-                    vec![
-                        it.id.clone(),
-                        it.volume.clone(),
-                        time_of(it.made_at_millis),
-                        size,
-                        sent,
-                        yes_or_no(it.damaged),
-                    ]
-                },
-            );
+            output::list(output, &all, "no backups", BACKUP_COLUMNS);
         }
         RepositoryCommand::Remove { name } => {
             let done = client.remove_repository(&name).await?;

@@ -1,6 +1,7 @@
 //! The subcommands of `xsan job` for jobs that a caller starts, and that have an ID.
 
 use crate::arguments::{name, name_or_snapshot};
+use crate::output::{Column, text};
 use crate::{Failure, Output, output, refused};
 use clap::Subcommand;
 use xsan_api::WaitQuery;
@@ -73,6 +74,15 @@ pub enum RequestedCommand {
     },
 }
 
+const COLUMNS: &[Column<JobInfo>] = &[
+    text("id", |it| it.id.clone()),
+    text("job", |it| it.kind.in_text().into()),
+    text("subject", |it| it.subject.clone()),
+    text("started", |it| time_of(it.created_millis)),
+    text("by", |it| it.created_by.clone()),
+    text("state", state),
+];
+
 pub(super) async fn run(client: &Client, command: RequestedCommand, output: Output) -> Result<(), Failure> {
     let (mut job, no_wait): (JobInfo, _) = match command {
         RequestedCommand::Backup { volume, to, no_wait } => {
@@ -92,11 +102,7 @@ pub(super) async fn run(client: &Client, command: RequestedCommand, output: Outp
             return Ok(());
         }
         RequestedCommand::History => {
-            let jobs = client.list_jobs().await?;
-            output::list(output, &jobs, "no jobs", &["id", "job", "subject", "started", "by", "state"], &[], |it| {
-                let (kind, started) = (it.kind.in_text().to_owned(), time_of(it.created_millis));
-                vec![it.id.clone(), kind, it.subject.clone(), started, it.created_by.clone(), state(it)]
-            });
+            output::list(output, &client.list_jobs().await?, "no jobs", COLUMNS);
             return Ok(());
         }
     };

@@ -73,7 +73,7 @@ async fn measure(client: &Client, pool: Option<String>) -> Result<u64, Failure> 
     // 53 bits survive every JSON parser.
     let token = env.random() >> 11;
     let name = format!("measured-{:08x}", token as u32);
-    let work = async { measure_on(client, &create(client, &name, pool, token).await?).await };
+    let work = async { measure_on(client, &create(client, &name, pool, token).await?, token).await };
     let measured = unless_interrupted(work).await;
     if env.timeout(REMOVED_WITHIN, remove(client, &name)).await.is_none_or(|removed| removed.is_err()) {
         output::remark(&format!(
@@ -110,7 +110,7 @@ async fn remove(client: &Client, name: &str) -> Result<(), Failure> {
 }
 
 /// Returns the write and the read IOPS.
-async fn measure_on(client: &Client, volume: &VolumeInfo) -> Result<(u64, u64), Failure> {
+async fn measure_on(client: &Client, volume: &VolumeInfo, token: u64) -> Result<(u64, u64), Failure> {
     let (name, pool) = (&volume.name, &volume.pool);
     if let Some(free) = too_little_room(client, volume, NEEDED_BYTES).await {
         let (free, needed) = (format_bytes(free), format_bytes(NEEDED_BYTES));
@@ -121,41 +121,24 @@ async fn measure_on(client: &Client, volume: &VolumeInfo) -> Result<(u64, u64), 
     let seconds = 2 * MEASURE_FOR.as_secs();
     output::remark(&format!("measuring pool {pool} for {seconds} s with the temporary volume {name}"));
     let failed = |error| of_volume(name, &error);
-    // There is no mark while some host does not support it.
-    let token = volume.incomplete.as_ref().map(|mark| mark.token);
-    let export = token.map_or_else(|| name.clone(), |token| format!("{name}{TOKEN_SEPARATOR}{token}"));
+    let mark = MarkIncomplete::new(token, BENCHMARK, None);
     // It stays connected to the end, which shows that the measurement is running.
-    let mut writer = open(volume, &export).await?;
-    set_mark(client, name, token).await?;
+    let mut writer = open(volume, &format!("{name}{TOKEN_SEPARATOR}{token}")).await?;
+    client.mark_incomplete(name, &mark).await?;
     let write = writer.write_request(0, &[0xa5; BLOCK_BYTES as usize], 0);
     let (written, writes) = load(&mut writer, write, WRITES_MAX).await.map_err(failed)?;
     // The volume has its newest writes in memory. A snapshot is read from the devices.
-    let snapshot = take_snapshot(client, name, token).await?;
+    // The metadata refuses snapshots of marked volumes, so the mark is removed meanwhile.
+    client.mark_complete(name, &MarkComplete { token }).await?;
+    let request = CreateSnapshot { volumes: vec![name.clone()], ..CreateSnapshot::default() };
+    let snapshot = client.create_snapshot(&request).await?.name;
+    client.mark_incomplete(name, &mark).await?;
     let mut reader = open(volume, &format!("{name}@{snapshot}")).await?;
     let read = Request { command: command::READ, length: BLOCK_BYTES, ..Request::default() };
     let (_, reads) = load(&mut reader, read, written).await.map_err(failed)?;
     reader.disconnect().await.map_err(failed)?;
     writer.disconnect().await.map_err(failed)?;
     Ok((writes, reads))
-}
-
-async fn set_mark(client: &Client, name: &str, token: Option<u64>) -> Result<(), Failure> {
-    if let Some(token) = token {
-        let mark = MarkIncomplete::new(token, BENCHMARK, None);
-        client.mark_incomplete(name, &mark).await?;
-    }
-    Ok(())
-}
-
-/// Returns the snapshot's name. The metadata refuses snapshots of marked volumes, so the mark is removed meanwhile.
-async fn take_snapshot(client: &Client, name: &str, token: Option<u64>) -> Result<String, Failure> {
-    if let Some(token) = token {
-        client.mark_complete(name, &MarkComplete { token }).await?;
-    }
-    let request = CreateSnapshot { volumes: vec![name.to_owned()], name: None, ..CreateSnapshot::default() };
-    let snapshot = client.create_snapshot(&request).await?;
-    set_mark(client, name, token).await?;
-    Ok(snapshot.name)
 }
 
 /// Sends a request for one block after the other, `most` times at most. Returns the count and the IOPS.

@@ -1,8 +1,8 @@
 //! What `xsan snapshot schedule` and `xsan backup schedule set` tell users about a change.
 
 use super::output;
-use xsan_api::SetSchedule;
 use xsan_api::text::exact_duration;
+use xsan_api::{CommandLine, SetSchedule};
 
 /// How `new` keeps less than `old`. A schedule with `keep` 0 deletes nothing.
 fn reductions(old: SetSchedule, new: SetSchedule) -> Vec<String> {
@@ -21,38 +21,31 @@ fn reductions(old: SetSchedule, new: SetSchedule) -> Vec<String> {
     found
 }
 
-/// Warns if a schedule now deletes more of its `items`. `command` changes that schedule.
-pub(super) fn warn_if_shorter(items: &str, command: &str, old: SetSchedule, new: SetSchedule) {
-    let reductions = reductions(old, new);
-    if reductions.is_empty() {
-        return;
-    }
-    let SetSchedule { every_seconds, keep, daily, weekly } = old;
-    let every = exact_duration(every_seconds.into()).replace(' ', "");
-    let options = match keep {
-        0 => "--keep-all".to_owned(),
-        _ => format!("--every {every} --keep {keep} --daily {daily} --weekly {weekly}"),
-    };
-    output::remark(&format!(
-        "warning: from its next run on, the schedule deletes {items} that it would have kept ({}); to undo this, run \
-         `{command} {options}`",
-        reductions.join(", ")
-    ));
-}
-
-/// Warns if the days and weeks of a schedule now end at another time, which changes the last item of each.
-pub(super) fn warn_if_zone_changed(
+/// Warns if a schedule now deletes `items` that it would have kept. `command` changes that schedule.
+pub(super) fn warn_of_change(
     items: &str,
-    command: &str,
-    rule: SetSchedule,
-    old: Option<&str>,
-    new: Option<&str>,
+    command: &CommandLine,
+    [old, new]: [SetSchedule; 2],
+    [old_zone, new_zone]: [Option<&str>; 2],
 ) {
-    if old != new && (rule.daily > 0 || rule.weekly > 0) {
+    let (SetSchedule { every_seconds, keep, daily, weekly }, reductions) = (old, reductions(old, new).join(", "));
+    if !reductions.is_empty() {
+        let every = exact_duration(every_seconds.into()).replace(' ', "");
+        let options = match keep {
+            0 => "--keep-all".to_owned(),
+            _ => format!("--every {every} --keep {keep} --daily {daily} --weekly {weekly}"),
+        };
+        output::remark(&format!(
+            "warning: from its next run on, the schedule deletes {items} that it would have kept ({reductions}); to undo this, \
+             run `{command} {options}`"
+        ));
+    }
+    // Another item is then the last of its day or week.
+    if old_zone != new_zone && (daily > 0 || weekly > 0) {
         output::remark(&format!(
             "warning: days and weeks now end at another time, so the next run may delete some daily and weekly {items}; to \
              undo this, run `{command} --time-zone {}`",
-            old.unwrap_or("UTC")
+            old_zone.unwrap_or("UTC")
         ));
     }
 }

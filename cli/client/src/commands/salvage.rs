@@ -14,7 +14,7 @@ use xsan_types::format_bytes;
 use xsan_virt::image::Destination;
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
-/// The new volume's name ends like this until it is complete, because clusters with older hosts cannot mark it.
+/// The new volume's name ends like this until it is complete (docs/reference/recovery.md).
 const INCOMPLETE: &str = ".incomplete";
 /// Characters of a name that leave space for that.
 const STEM_CHARS_MAX: usize = 50;

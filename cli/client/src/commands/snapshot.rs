@@ -1,11 +1,11 @@
-//! `xsan snapshot …`, and clones.
+//! `xsan snapshot …`
 
 use super::arguments::{SnapshotName, count, name, seconds, snapshot_name};
 use super::consent::confirm;
 use super::{Failure, Output, output, retention};
 use clap::{ArgGroup, Subcommand};
 use xsan_api::client::Client;
-use xsan_api::{ChangeSchedule, CloneSnapshot, CreateSnapshot, LockSnapshot, RolledBack, SetSchedule, command};
+use xsan_api::{ChangeSchedule, CreateSnapshot, LockSnapshot, RolledBack, SetSchedule, command};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -218,15 +218,9 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
         None => before.schedule_time_zone.clone(),
     };
     if let Some(old) = before.schedule {
-        let command = xsan_api::CommandLine::new("snapshot schedule").argument(volume).to_string();
-        retention::warn_if_shorter("snapshots", &command, old, new);
-        retention::warn_if_zone_changed(
-            "snapshots",
-            &command,
-            old,
-            before.schedule_time_zone.as_deref(),
-            zone.as_deref(),
-        );
+        let command = xsan_api::CommandLine::new("snapshot schedule").argument(volume);
+        let zones = [before.schedule_time_zone.as_deref(), zone.as_deref()];
+        retention::warn_of_change("snapshots", &command, [old, new], zones);
     }
     let SetSchedule { every_seconds, keep, daily, weekly } = new;
     let text = format!(
@@ -241,28 +235,5 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
             command!("volume attach {}", volume)
         ));
     }
-    Ok(())
-}
-
-/// `xsan volume clone`.
-pub(super) async fn make_clone(
-    client: &Client,
-    which: &SnapshotName,
-    request: CloneSnapshot,
-    output: Output,
-) -> Result<(), Failure> {
-    let text = format!("volume {} created as a clone of {which}", request.name);
-    let done = client.clone_snapshot(&which.volume, &which.snapshot, &request).await?;
-    output::done(output, &done, &text);
-    Ok(())
-}
-
-/// `xsan volume flatten`.
-pub(super) async fn flatten(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    let done = client.flatten_volume(name).await?;
-    let left = client.volume(name).await.ok().and_then(|volume| volume.borrowed_bytes);
-    let left = left.map_or_else(String::new, |left| format!(" ({} to copy)", format_bytes(left)));
-    let text = format!("flattening volume {name}{left}; `xsan job list` shows the progress");
-    output::done(output, &done, &text);
     Ok(())
 }

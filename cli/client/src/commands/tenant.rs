@@ -2,6 +2,7 @@
 
 use crate::arguments::{count, name, size};
 use crate::consent::confirm;
+use crate::output::{Column, joined, number, or_dash, text, yes_or_no};
 use crate::{Failure, Output, output};
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
@@ -104,9 +105,7 @@ pub async fn run(client: &Client, command: TenantCommand, output: Output) -> Res
             output::done(output, &tenant, &format!("tenant {name} changed; it uses {used} of {quota}"));
         }
         TenantCommand::List => {
-            let tenants = client.list_tenants().await?;
-            let header = ["tenant", "used", "quota", "volumes", "pools", "policy", "repositories", "may purge"];
-            output::list(output, &tenants, "no tenants; see `xsan tenant create`", &header, &[1, 2, 3], row);
+            output::list(output, &client.list_tenants().await?, "no tenants; see `xsan tenant create`", COLUMNS);
         }
         TenantCommand::Delete { name, yes } => {
             confirm(yes, &format!("Delete tenant {name}, and revoke its tokens?"))?;
@@ -117,16 +116,13 @@ pub async fn run(client: &Client, command: TenantCommand, output: Output) -> Res
     Ok(())
 }
 
-fn row(tenant: &TenantInfo) -> Vec<String> {
-    let list = |names: &[String]| if names.is_empty() { "-".to_owned() } else { names.join(", ") };
-    vec![
-        tenant.name.clone(),
-        format_bytes(tenant.used_bytes),
-        format_bytes(tenant.quota_bytes),
-        format!("{} of {}", tenant.volumes, tenant.max_volumes),
-        list(&tenant.pools),
-        list(tenant.policy.as_slice()),
-        list(&tenant.repositories),
-        if tenant.may_purge { "yes" } else { "no" }.to_owned(),
-    ]
-}
+const COLUMNS: &[Column<TenantInfo>] = &[
+    text("tenant", |it| it.name.clone()),
+    number("used", |it| format_bytes(it.used_bytes)),
+    number("quota", |it| format_bytes(it.quota_bytes)),
+    number("volumes", |it| format!("{} of {}", it.volumes, it.max_volumes)),
+    text("pools", |it| joined(&it.pools)),
+    text("policy", |it| or_dash(it.policy.as_ref())),
+    text("repositories", |it| joined(&it.repositories)),
+    text("may purge", |it| yes_or_no(it.may_purge)),
+];

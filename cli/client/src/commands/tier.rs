@@ -1,6 +1,7 @@
 //! `xsan tier …`, and what `xsan pool set` says about buckets.
 
-use super::{Failure, Output, output};
+use super::output::{self, line};
+use super::{Failure, Output};
 use clap::Subcommand;
 use xsan_api::client::Client;
 use xsan_api::text::{counted, in_words, time_of};
@@ -16,47 +17,39 @@ pub enum TierCommand {
     Status,
 }
 
-pub(super) async fn fetch(client: &Client) -> Result<Vec<TierInfo>, Failure> {
-    Ok(client.list_tiers().await?)
-}
-
 pub async fn run(client: &Client, command: TierCommand, output: Output) -> Result<(), Failure> {
     let TierCommand::Status = command;
-    let tiers = fetch(client).await?;
+    let tiers = client.list_tiers().await?;
     output::show(output, &tiers, || match tiers[..] {
         [] => output::put(
             "no pool has a cold tier; add one with `xsan pool set POOL --tier s3://BUCKET/PREFIX --cold-after 30d`",
         ),
-        _ => tiers.iter().for_each(|tier| output::put(&in_text(tier))),
+        _ => tiers.iter().for_each(print),
     });
     Ok(())
 }
 
-fn in_text(tier: &TierInfo) -> String {
+fn print(tier: &TierInfo) {
     let TierInfo { pool, place, requests, .. } = tier;
     let when = match tier.cold_after_seconds {
         0 => "all data is being recalled".to_owned(),
         _ if tier.is_unshared => "too few hosts can read it, so all data is being recalled".to_owned(),
         seconds => format!("data moves there after {} without access", output::duration(seconds.into())),
     };
-    let mut lines = vec![format!("pool {pool}: {place}; {when}")];
+    line!("pool {pool}: {place}; {when}");
     let unknown = match tier.unknown.len() {
         0 => String::new(),
         count => format!(", not counting {} not checked yet", counted(count, "volume")),
     };
-    lines.push(format!("  stored:    {} ({} live){unknown}", format_bytes(tier.bytes), format_bytes(tier.live_bytes)));
+    line!("  stored:    {} ({} live){unknown}", format_bytes(tier.bytes), format_bytes(tier.live_bytes));
     if tier.bytes > 0 {
         let (bytes, reads) = (format_bytes(tier.recall_bytes()), tier.recall_reads);
-        lines
-            .push(format!("  recall:    up to {bytes} in {reads} read requests; needs as much free space in the pool"));
-        lines.extend(tier.obstacle().map(|text| format!("  kept:      {text}")));
+        line!("  recall:    up to {bytes} in {reads} read requests; needs as much free space in the pool");
+        tier.obstacle().inspect(|text| line!("  kept:      {text}"));
     } else if tier.cold_after_seconds == 0 && tier.unknown.is_empty() {
-        lines.push(format!(
-            "  the tier is no longer needed; remove it with `{}`",
-            command!("pool set {} --no-tier", pool)
-        ));
+        line!("  the tier is no longer needed; remove it with `{}`", command!("pool set {} --no-tier", pool));
     }
-    lines.push(format!(
+    line!(
         "  requests:  {} ({}), {} ({}), {}, {} since the tier was set or the daemons started",
         counted(requests.puts, "write"),
         format_bytes(requests.put_bytes),
@@ -64,23 +57,19 @@ fn in_text(tier: &TierInfo) -> String {
         format_bytes(requests.get_bytes),
         counted(requests.lists, "list"),
         counted(requests.deletes, "delete")
-    ));
-    lines.push(format!("  scrub:     {}", scrub(tier)));
+    );
+    line!("  scrub:     {}", scrub(tier));
     if !tier.lost.is_empty() {
-        lines.push(format!(
-            "  LOST:      objects of {}; see `xsan health` or `xsan volume trash`",
-            tier.lost.join(", ")
-        ));
+        line!("  LOST:      objects of {}; see `xsan health` or `xsan volume trash`", tier.lost.join(", "));
     }
     for trouble in &tier.troubles {
-        lines.push(format!(
+        line!(
             "  {} has been unable to use the tier for {}: {}",
             trouble.node,
             in_words(trouble.seconds),
             trouble.reason
-        ));
+        );
     }
-    lines.join("\n")
 }
 
 /// The last scrub of a tier, and the one that is running.
@@ -104,12 +93,13 @@ pub(super) async fn set(
     cold_after: Option<u32>,
     no_tier: bool,
 ) -> Result<String, Failure> {
-    let before = fetch(client).await?.into_iter().find(|tier| tier.pool == pool).map(|tier| tier.cold_after_seconds);
+    let before =
+        client.list_tiers().await?.into_iter().find(|tier| tier.pool == pool).map(|tier| tier.cold_after_seconds);
     let known = before.filter(|seconds| *seconds > 0).unwrap_or(COLD_AFTER_SECONDS);
     let cold_after_seconds = if no_tier { 0 } else { cold_after.unwrap_or(known) };
     let request = SetTier { place, cold_after_seconds };
     client.set_tier(pool, &request).await?;
-    let tiers = fetch(client).await?;
+    let tiers = client.list_tiers().await?;
     let Some(tier) = tiers.iter().find(|tier| tier.pool == pool) else {
         return Ok("cold tier removed".to_owned());
     };

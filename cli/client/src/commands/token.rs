@@ -1,12 +1,12 @@
 //! `xsan api-token`: tokens for the admin API over HTTPS and for the console.
 
-use crate::arguments::{name, seconds};
+use crate::arguments::{name, seconds, word};
+use crate::output::{Column, or_dash, text};
 use crate::{Failure, Output, output};
 use clap::Subcommand;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{ApiTokenInfo, ApiTokenState, CreateApiToken, Role};
+use xsan_api::{ApiTokenInfo, CreateApiToken, Role};
 
 /// The subcommands of `xsan api-token`.
 #[derive(Debug, Subcommand)]
@@ -21,7 +21,7 @@ pub enum TokenCommand {
         #[arg(value_parser = name)]
         name: String,
         /// A viewer reads the status. An operator also manages volumes, snapshots and maintenance. An admin may do everything.
-        #[arg(long, value_parser = role())]
+        #[arg(long, value_parser = word::<Role>(&["viewer", "operator", "admin"]))]
         role: Role,
         /// How long it is valid, at most 1825d.
         #[arg(long = "for", value_name = "DURATION", default_value = "30d", value_parser = seconds)]
@@ -50,10 +50,6 @@ pub enum TokenCommand {
     },
 }
 
-fn role() -> impl TypedValueParser<Value = Role> {
-    PossibleValuesParser::new(["viewer", "operator", "admin"]).try_map(|text| text.parse::<Role>())
-}
-
 /// Accepts the token itself too, and keeps its secret out of the request's path, which is logged.
 fn token_name(text: &str) -> Result<String, String> {
     name(xsan_api::api_token_name(text).unwrap_or(text))
@@ -73,8 +69,7 @@ pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Resu
         }
         TokenCommand::List => {
             let tokens = client.list_api_tokens().await?;
-            let header = ["name", "role", "state", "expires", "created", "created by", "tenant"];
-            output::list(output, &tokens, "no API tokens; see `xsan api-token create`", &header, &[], row);
+            output::list(output, &tokens, "no API tokens; see `xsan api-token create`", COLUMNS);
         }
         TokenCommand::Revoke { name } => {
             let done = client.revoke_api_token(&name).await?;
@@ -92,32 +87,19 @@ pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Resu
         }
         TokenCommand::Ca { any_name } => {
             let mut ca = client.show_ca().await?;
-            match ca.for_any_name.clone() {
-                Some(certificate) if any_name => ca.certificate = certificate,
-                // The certificate of an older daemon has no limit.
-                None if !any_name => return Err(xsan_api::client::ClientError::Older.into()),
-                _ => {}
-            }
+            ca.certificate = ca.for_any_name.clone().filter(|_| any_name).unwrap_or(ca.certificate);
             output::done(output, &ca, ca.certificate.trim_end());
         }
     }
     Ok(())
 }
 
-fn row(token: &ApiTokenInfo) -> Vec<String> {
-    let state = match token.state {
-        ApiTokenState::Valid => "valid",
-        ApiTokenState::Expired => "expired",
-        ApiTokenState::Revoked => "revoked",
-    };
-    let (expires, created) = (time_of(token.expires_millis), time_of(token.created_millis));
-    vec![
-        token.name.clone(),
-        token.role.to_string(),
-        state.into(),
-        expires,
-        created,
-        token.created_by.clone(),
-        token.tenant.clone().unwrap_or_else(|| "-".to_owned()),
-    ]
-}
+const COLUMNS: &[Column<ApiTokenInfo>] = &[
+    text("name", |it| it.name.clone()),
+    text("role", |it| it.role.to_string()),
+    text("state", |it| output::word(&it.state)),
+    text("expires", |it| time_of(it.expires_millis)),
+    text("created", |it| time_of(it.created_millis)),
+    text("created by", |it| it.created_by.clone()),
+    text("tenant", |it| or_dash(it.tenant.as_ref())),
+];

@@ -1,6 +1,7 @@
 //! `xsan top`: what guests ask of their volumes, and how long they wait for it.
 
 use super::{Failure, Output, output};
+use crate::output::{Column, number, or_dash, text};
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 use std::cmp::Reverse;
@@ -150,35 +151,25 @@ fn print(found: &[Use<'_>], most: usize) {
     if found.is_empty() {
         return output::put("no volume has I/O");
     }
-    let header = [
-        "volume",
-        "read IOPS",
-        "read/s",
-        "mean",
-        "p99",
-        "write IOPS",
-        "written/s",
-        "mean",
-        "p99",
-        "cache hits",
-        "state",
-        "served by",
+    let columns: [Column<Use<'_>>; _] = [
+        text("volume", |it| it.volume.into()),
+        number("read IOPS", |it| it.reads.per_second.to_string()),
+        number("read/s", |it| format_bytes(it.reads.bytes_per_second)),
+        number("mean", |it| in_words(it.reads.mean_us)),
+        number("p99", |it| in_words(it.reads.p99_us)),
+        number("write IOPS", |it| it.writes.per_second.to_string()),
+        number("written/s", |it| format_bytes(it.writes.bytes_per_second)),
+        number("mean", |it| in_words(it.writes.mean_us)),
+        number("p99", |it| in_words(it.writes.p99_us)),
+        number("cache hits", |it| or_dash(it.cached_percent.map(|percent| format!("{percent} %")))),
+        text("state", |it| match (it.gives_way, it.is_held) {
+            (true, _) => "throttled".into(),
+            (false, true) => "at limit".into(),
+            (false, false) => it.state.into(),
+        }),
+        text("served by", |it| or_dash(it.node)),
     ];
-    let row = |one: &Use<'_>| {
-        let numbers = [&one.reads, &one.writes].into_iter().flat_map(|requests| {
-            let Requests { per_second, bytes_per_second, mean_us, p99_us } = *requests;
-            [per_second.to_string(), format_bytes(bytes_per_second), in_words(mean_us), in_words(p99_us)]
-        });
-        let state = match (one.gives_way, one.is_held) {
-            (true, _) => "throttled",
-            (false, true) => "at limit",
-            (false, false) => one.state,
-        };
-        let cached = one.cached_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %"));
-        let place = [state, one.node.unwrap_or("-")].map(str::to_owned);
-        std::iter::once(one.volume.to_owned()).chain(numbers).chain([cached]).chain(place).collect()
-    };
-    output::table(&header, &[1, 2, 3, 4, 5, 6, 7, 8, 9], found.iter().take(most).map(row).collect());
+    output::rows(&found[..most.min(found.len())], &columns);
     if found.len() > most {
         output::put(&format!("and {} more", found.len() - most));
     }

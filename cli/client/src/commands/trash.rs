@@ -1,6 +1,7 @@
 //! `xsan volume delete`, and the trash.
 
 use super::{Failure, Output, consent, output, warnings};
+use crate::output::{Column, number, or_dash, text};
 use xsan_api::TrashQuery;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
@@ -57,13 +58,8 @@ async fn size_of(client: &Client, name: &str, now: bool) -> Result<u64, Failure>
     if !now {
         return Ok(volume?.size);
     }
-    let trashed = client
-        .list_trash()
-        .query(&TrashQuery { name: Some(name.to_owned()), ..TrashQuery::default() })
-        .await
-        .unwrap_or_default()
-        .into_iter()
-        .find(|volume| volume.name == name);
+    let query = TrashQuery { name: Some(name.to_owned()), ..TrashQuery::default() };
+    let trashed = client.list_trash().query(&query).await.unwrap_or_default().into_iter().find(|it| it.name == name);
     match (volume, trashed) {
         (Ok(_), Some(_)) => {
             let text = format!("the name {name} is ambiguous: both an active volume and a volume in the trash have it");
@@ -99,33 +95,19 @@ pub(super) async fn restore(
     Ok(())
 }
 
-/// `xsan volume trash`.
-pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure> {
-    let trashed = client.list_trash().await?;
-    let header = ["volume", "size", "stored", "pool", "deleted", "purged in", "retained by", "condition"];
-    output::list(output, &trashed, "the trash is empty", &header, &[1, 2], row);
-    Ok(())
-}
-
-fn row(volume: &TrashedVolume) -> Vec<String> {
-    vec![
-        volume.name.clone(),
-        format_bytes(volume.size),
-        volume.stored_bytes.map_or_else(|| "unknown".to_owned(), format_bytes),
-        volume.pool.clone(),
-        time_of(volume.deleted_millis),
-        time_left(volume),
-        retained_by(volume),
-        volume.condition.as_ref().map_or_else(|| "-".to_owned(), |condition| condition.label.clone()),
-    ]
-}
-
-fn time_left(volume: &TrashedVolume) -> String {
-    match volume.seconds_left {
-        0 => "when no longer retained".to_owned(),
-        seconds => in_words(seconds),
-    }
-}
+pub(super) const COLUMNS: &[Column<TrashedVolume>] = &[
+    text("volume", |it| it.name.clone()),
+    number("size", |it| format_bytes(it.size)),
+    number("stored", |it| it.stored_bytes.map_or("unknown".into(), format_bytes)),
+    text("pool", |it| it.pool.clone()),
+    text("deleted", |it| time_of(it.deleted_millis)),
+    text(
+        "purged in",
+        |it| if it.seconds_left == 0 { "when no longer retained".into() } else { in_words(it.seconds_left) },
+    ),
+    text("retained by", retained_by),
+    text("condition", |it| or_dash(it.condition.as_ref().map(|condition| &condition.label))),
+];
 
 /// What keeps it in the trash after its time has expired.
 fn retained_by(volume: &TrashedVolume) -> String {

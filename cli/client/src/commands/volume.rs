@@ -2,13 +2,15 @@
 
 use super::arguments::{NewSize, SnapshotName, name, new_size, size, snapshot_name};
 use super::grant::address::{Admitted, warn_without_grant};
+use super::labels::{self, LabelArgs, LabelFilter, NewLabels};
+use super::settings::{self, CHANGE, VolumeSettings};
 use super::{Failure, Output, image, lost, output, policy, refused, trash, warnings};
-use clap::Subcommand;
-use xsan_api::ClearQuery;
+use clap::{Args, Subcommand};
 use xsan_api::client::Client;
+use xsan_api::option_table::SPACE_RESERVATION;
 use xsan_api::{
-    ChangeVolume, CreateVolume, DeleteVolume, Done, ReleaseClients, RestoreVolume, SetAck, SetAddress, SetOptions,
-    SetPolicy, SetPool, SetQuota, ShareVolume, command, parse_percent,
+    ChangeVolume, ClearQuery, CloneSnapshot, CreateVolume, DeleteVolume, Done, OptionInfo, ReleaseClients,
+    RestoreVolume, SetAck, SetAddress, SetPool, ShareVolume, command, parse_percent,
 };
 use xsan_types::format_bytes;
 
@@ -17,50 +19,7 @@ pub enum VolumeCommand {
     /// Create a thin-provisioned volume.
     #[command(after_help = "Example:
   xsan volume create vm1 --size 1TiB")]
-    Create {
-        /// Volume name: letters, digits, `.`, `_` and `-`.
-        #[arg(value_parser = name)]
-        name: String,
-        /// Volume size, for example 100GiB.
-        #[arg(long, value_parser = size)]
-        size: u64,
-        /// Pool for the volume, unless its policy selects one. Default: the pool named `default`, otherwise the oldest
-        /// pool with redundancy.
-        #[arg(long)]
-        pool: Option<String>,
-        /// When writes are acknowledged. `replicated` (the default): once all journal replicas have them; they are
-        /// durable after the next flush. `persisted`: once they are durable.
-        #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted"])]
-        ack: Option<String>,
-        /// Service address for NBD clients on the network, for example 10.0.0.50/24. It follows the volume on failover.
-        #[arg(long, value_name = "ADDR/PREFIX")]
-        address: Option<String>,
-        /// Network interface for the service address; it must have this name on every host. Default: the interface in
-        /// the address's subnet.
-        #[arg(long, requires = "address")]
-        interface: Option<String>,
-        #[command(flatten)]
-        admitted: Box<Admitted>,
-        /// Allow multiple clients to write at the same time. Only for cluster file systems and applications that
-        /// coordinate their writes.
-        #[arg(long)]
-        shared: bool,
-        /// Limit on the volume's live data, for example 50GiB. Default: no quota.
-        #[arg(long, value_name = "SIZE", value_parser = size)]
-        quota: Option<u64>,
-        /// Space to reserve for the volume and its snapshots, as a percentage of its size: 0 to 400. Default: as its
-        /// policy says.
-        #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
-        space_reservation: Option<u64>,
-        /// Storage policy (see `xsan policy`). Default: the pool's policy.
-        #[arg(long, value_name = "NAME", value_parser = name)]
-        policy: Option<String>,
-        /// Encrypt the volume. This cannot be turned off. Default: only if its pool or its policy requires it.
-        #[arg(long)]
-        encrypt: bool,
-        #[command(flatten)]
-        labels: super::labels::NewLabels,
-    },
+    Create(Box<CreateArgs>),
     /// Create a volume from a disk image (qcow2, vmdk, vhdx, raw and others), or volumes from an OVA.
     #[command(after_help = "Examples:
   xsan volume import debian-12-genericcloud-amd64.qcow2 vm1 --size 20GiB
@@ -78,7 +37,7 @@ The volume is not served to guests until the import has finished.")]
   xsan volume export vm1 - | ssh backup 'zstd > vm1.raw.zst'")]
     Export(image::ExportArgs),
     /// List volumes with their state and space usage.
-    List(super::labels::LabelFilter),
+    List(LabelFilter),
     /// List the volumes that have certain labels.
     #[command(after_help = "Example:
   xsan volume find team=db backup")]
@@ -91,7 +50,7 @@ The volume is not served to guests until the import has finished.")]
     #[command(after_help = "Examples:
   xsan volume label vm1 team=db --description 'Billing database'
   xsan volume label vm1@monday --remove team")]
-    Label(super::labels::LabelArgs),
+    Label(LabelArgs),
     /// Show the settings, state and space usage of a volume.
     #[command(visible_alias = "show")]
     Stat {
@@ -161,7 +120,7 @@ The volume is not served to guests until the import has finished.")]
     /// Change the pool, quota, space reservation, policy or write acknowledgement of a volume online.
     #[command(
         override_usage = "xsan volume set <OPTIONS> <NAME>",
-        group = clap::ArgGroup::new("change").required(true).multiple(true).args(["quota", "no_quota", "space_reservation", "policy", "no_policy", "pool", "ack"]),
+        group = clap::ArgGroup::new(CHANGE).required(true).multiple(true).args(["policy", "no_policy", "pool", "ack"]),
         after_help = "Examples:
   xsan volume set vm1 --quota 50GiB
   xsan volume set vm1 --no-quota
@@ -169,39 +128,7 @@ The volume is not served to guests until the import has finished.")]
   xsan volume set vm1 --policy gold            # see `xsan policy create --help`
   xsan volume set vm1 --pool ec-4-2            # `xsan job list` shows the progress"
     )]
-    Set {
-        /// Volume name.
-        #[arg(value_parser = name)]
-        name: String,
-        /// Limit on the volume's live data, for example 50GiB. At the quota, writes that need more space fail with
-        /// ENOSPC; existing data can still be read, overwritten and trimmed.
-        #[arg(long, value_name = "SIZE", value_parser = size)]
-        quota: Option<u64>,
-        /// Remove the quota.
-        #[arg(long, conflicts_with = "quota")]
-        no_quota: bool,
-        /// Space to reserve for the volume and its snapshots, as a percentage of its size: 0 to 400. With `none`, the
-        /// value of its policy applies.
-        #[arg(long, value_name = "PERCENT")]
-        space_reservation: Option<String>,
-        /// Assign a storage policy.
-        #[arg(long, value_name = "NAME", value_parser = name)]
-        policy: Option<String>,
-        /// Remove the volume's own policy. The pool's policy then applies.
-        #[arg(long, conflicts_with = "policy")]
-        no_policy: bool,
-        /// Move the volume to another pool, to change its redundancy or failure domain. You can move it back at any
-        /// time.
-        #[arg(long, value_name = "NAME", value_parser = name, conflicts_with = "policy")]
-        pool: Option<String>,
-        /// Move it although the pool, or the policy's pool, tolerates fewer failures.
-        #[arg(long)]
-        allow_less_redundancy: bool,
-        /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the
-        /// next flush. `persisted`: once they are durable.
-        #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted"])]
-        ack: Option<String>,
-    },
+    Set(SetArgs),
     /// Set or remove the service address of a volume.
     ///
     /// NBD clients on the network connect to this IP address. It follows the volume on failover, and serves only the
@@ -362,7 +289,7 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         #[arg(long, value_name = "NAME", value_parser = name)]
         policy: Option<String>,
         #[command(flatten)]
-        labels: super::labels::NewLabels,
+        labels: NewLabels,
     },
     /// Make a clone independent of its parent by copying the data that they share.
     Flatten {
@@ -372,101 +299,94 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
     },
 }
 
-/// Answers what was done, in words.
-async fn set_quota(client: &Client, name: &str, quota_bytes: Option<u64>) -> Result<String, Failure> {
-    client.set_quota(name, &SetQuota { quota_bytes }).await?;
-    let Some(quota) = quota_bytes else { return Ok("quota removed".to_owned()) };
-    let more = warnings::exceeded_quota(client, name, quota).await?;
-    Ok(format!("quota set to {} of live data{more}", format_bytes(quota)))
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    /// Volume name: letters, digits, `.`, `_` and `-`.
+    #[arg(value_parser = name)]
+    name: String,
+    /// Volume size, for example 100GiB.
+    #[arg(long, value_parser = size)]
+    size: u64,
+    /// Pool for the volume, unless its policy selects one. Default: the pool named `default`, otherwise the oldest
+    /// pool with redundancy.
+    #[arg(long)]
+    pool: Option<String>,
+    /// When writes are acknowledged. `replicated` (the default): once all journal replicas have them; they are
+    /// durable after the next flush. `persisted`: once they are durable.
+    #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted"])]
+    ack: Option<String>,
+    /// Service address for NBD clients on the network, for example 10.0.0.50/24. It follows the volume on failover.
+    #[arg(long, value_name = "ADDR/PREFIX")]
+    address: Option<String>,
+    /// Network interface for the service address; it must have this name on every host. Default: the interface in
+    /// the address's subnet.
+    #[arg(long, requires = "address")]
+    interface: Option<String>,
+    #[command(flatten)]
+    admitted: Admitted,
+    /// Allow multiple clients to write at the same time. Only for cluster file systems and applications that
+    /// coordinate their writes.
+    #[arg(long)]
+    shared: bool,
+    /// Limit on the volume's live data, for example 50GiB. Default: no quota.
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    quota: Option<u64>,
+    /// Space to reserve for the volume and its snapshots, as a percentage of its size: 0 to 400. Default: as its
+    /// policy says.
+    #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
+    space_reservation: Option<u64>,
+    /// Storage policy (see `xsan policy`). Default: the pool's policy.
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    policy: Option<String>,
+    /// Encrypt the volume. This cannot be turned off. Default: only if its pool or its policy requires it.
+    #[arg(long)]
+    encrypt: bool,
+    #[command(flatten)]
+    labels: NewLabels,
 }
 
-/// The same of its pool.
-async fn set_pool(client: &Client, name: &str, request: SetPool) -> Result<String, Failure> {
-    client.set_pool(name, &request).await?;
-    let volume = client.volume(name).await?;
-    Ok(match volume.pool_move {
-        Some(reported) => {
-            format!(
-                "moving from pool {} to {}; `xsan job list` shows the progress",
-                reported.from.join(", "),
-                volume.pool
-            )
-        }
-        None => format!("in pool {}", volume.pool),
-    })
-}
-
-async fn set_space_reservation(client: &Client, name: &str, percent: String) -> Result<String, Failure> {
-    let request = SetOptions::from_iter([("space-reservation".to_owned(), percent.into())]);
-    client.set_options("volume", name, &request).await?;
-    Ok(match client.volume(name).await?.space_reservation_bytes {
-        0 => "no space reserved".to_owned(),
-        bytes => format!("{} reserved", format_bytes(bytes)),
-    })
+#[derive(Debug, Args)]
+pub struct SetArgs {
+    /// Volume name.
+    #[arg(value_parser = name)]
+    name: String,
+    #[command(flatten)]
+    settings: VolumeSettings,
+    /// Assign a storage policy.
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    policy: Option<String>,
+    /// Remove the volume's own policy. The pool's policy then applies.
+    #[arg(long, conflicts_with = "policy")]
+    no_policy: bool,
+    /// Move the volume to another pool, to change its redundancy or failure domain. You can move it back at any
+    /// time.
+    #[arg(long, value_name = "NAME", value_parser = name, conflicts_with = "policy")]
+    pool: Option<String>,
+    /// Move it although the pool, or the policy's pool, tolerates fewer failures.
+    #[arg(long)]
+    allow_less_redundancy: bool,
+    /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the
+    /// next flush. `persisted`: once they are durable.
+    #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted"])]
+    ack: Option<String>,
 }
 
 pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Result<(), Failure> {
     match command {
-        VolumeCommand::Create {
-            name,
-            size,
-            pool,
-            ack,
-            address,
-            interface,
-            admitted,
-            shared,
-            quota: quota_bytes,
-            space_reservation,
-            policy,
-            encrypt,
-            labels,
-        } => {
-            let grants = admitted.grants();
-            let address = address.map(|address| SetAddress { address: Some(address), interface, grants });
-            let is_default_pool = pool.is_none() && policy.is_none();
-            let request = CreateVolume {
-                name: name.clone(),
-                size,
-                pool,
-                ack,
-                address,
-                shared,
-                quota_bytes,
-                space_reservation_percent: space_reservation,
-                policy,
-                incomplete: None,
-                encrypt,
-                copy_of: None,
-                labels: labels.labels(),
-            };
-            client.create_volume(&request).await?;
-            let volume = warnings::find_and_warn(client, &name).await?;
-            if request.address.is_some() {
-                warn_without_grant(client, &name).await?;
-            }
-            if is_default_pool {
-                super::outlook::warn_of_default_pool(client, &volume).await?;
-            }
-            let (size, pool) = (format_bytes(volume.size), &volume.pool);
-            let reported = format!("volume {name} of {size} created in pool {pool}: {}", volume.uri);
-            output::done(output, &volume, &reported);
-        }
+        VolumeCommand::Create(args) => create(client, *args, output).await?,
         VolumeCommand::Accept { name } => image::accept(client, &name, output).await?,
         VolumeCommand::Source(command) => super::sources::run(client, command, output).await?,
         VolumeCommand::Import(args) => image::import(client, args, output).await?,
         VolumeCommand::Export(args) => image::export(client, args, output).await?,
-        VolumeCommand::Find { labels } => super::labels::find(client, &labels, output).await?,
-        VolumeCommand::Label(args) => super::labels::change(client, args, output).await?,
-        VolumeCommand::List(filter) => super::labels::list(client, filter, output).await?,
+        VolumeCommand::Find { labels } => labels::find(client, &labels, output).await?,
+        VolumeCommand::Label(args) => labels::change(client, args, output).await?,
+        VolumeCommand::List(filter) => labels::list(client, filter, output).await?,
         VolumeCommand::Stat { name } => {
             let volume = client.volume(&name).await?;
-            output::show(output, &volume, || output::volume(&volume));
-            if output == Output::Text
-                && let Ok(summary) = client.show_volume(&name).await
-            {
-                super::labels::print(&summary.labels);
-            }
+            output::show(output, &volume, || {
+                output::volume(&volume);
+                labels::print(&volume.labels);
+            });
         }
         VolumeCommand::ClearSuspect { name, accept_data_loss } => {
             let done = client.clear_suspect(&name).query(&ClearQuery { accept_data_loss }).await?;
@@ -497,45 +417,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             );
             output::done(output, &done, &reported);
         }
-        VolumeCommand::Set {
-            name,
-            quota,
-            no_quota,
-            space_reservation,
-            policy,
-            no_policy,
-            pool,
-            allow_less_redundancy,
-            ack,
-        } => {
-            let mut reported = Vec::new();
-            // First what is refused most often: then nothing has changed.
-            if let Some(percent) = space_reservation {
-                reported.push(set_space_reservation(client, &name, percent).await?);
-            }
-            if let Some(pool) = pool {
-                reported.push(set_pool(client, &name, SetPool { pool, allow_less_redundancy }).await?);
-            }
-            if quota.is_some() || no_quota {
-                reported.push(set_quota(client, &name, quota).await?);
-            }
-            if policy.is_some() || no_policy {
-                reported.push(
-                    policy::give(
-                        client,
-                        xsan_api::op::set_volume_policy(),
-                        &name,
-                        SetPolicy { policy, allow_less_redundancy },
-                    )
-                    .await?,
-                );
-            }
-            if let Some(ack) = ack {
-                reported.push(format!("its writes are acknowledged when they are {ack}"));
-                client.set_ack(&name, &SetAck { ack }).await?;
-            }
-            output::done(output, &Done {}, &format!("volume {name}: {}", reported.join("; ")));
-        }
+        VolumeCommand::Set(args) => set(client, args, output).await?,
         VolumeCommand::SetAddress { name, address, interface, no_interface, admitted, none, yes } => {
             let reported = match &address {
                 Some(address) => format!("volume {name} now has the service address {address}"),
@@ -580,19 +462,94 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         VolumeCommand::Fence(arguments) => super::fence::fence(client, arguments, output).await?,
         VolumeCommand::Unfence(arguments) => super::fence::unfence(client, arguments, output).await?,
         VolumeCommand::Clone { which, name, size, pool, policy, labels } => {
-            let request = xsan_api::CloneSnapshot { name, size, pool, policy, labels: labels.labels() };
-            super::snapshot::make_clone(client, &which, request, output).await?;
+            let request = CloneSnapshot { name, size, pool, policy, labels: labels.labels() };
+            let clone = client.clone_snapshot(&which.volume, &which.snapshot, &request).await?;
+            output::done(output, &clone, &format!("volume {} created as a clone of {which}", request.name));
         }
-        VolumeCommand::Flatten { name } => super::snapshot::flatten(client, &name, output).await?,
+        VolumeCommand::Flatten { name } => {
+            let done = client.flatten_volume(&name).await?;
+            let left = client.volume(&name).await.ok().and_then(|volume| volume.borrowed_bytes);
+            let left = left.map_or_default(|left| format!(" ({} to copy)", format_bytes(left)));
+            output::done(output, &done, &format!("flattening volume {name}{left}; `xsan job list` shows the progress"));
+        }
         VolumeCommand::Delete { name, yes, force, with_snapshots, now } => {
             trash::delete(client, &name, yes, DeleteVolume { force, with_snapshots, now }, output).await?;
         }
         VolumeCommand::Restore { name, new_name, no_space_reservation } => {
             trash::restore(client, &name, RestoreVolume { name: new_name, no_space_reservation }, output).await?;
         }
-        VolumeCommand::Trash => trash::list(client, output).await?,
+        VolumeCommand::Trash => output::list(output, &client.list_trash().await?, "the trash is empty", trash::COLUMNS),
     }
     Ok(())
+}
+
+async fn create(client: &Client, args: CreateArgs, output: Output) -> Result<(), Failure> {
+    let CreateArgs { name, size, pool, ack, interface, shared, policy, encrypt, .. } = args;
+    let grants = args.admitted.grants();
+    let request = CreateVolume {
+        address: args.address.map(|address| SetAddress { address: Some(address), interface, grants }),
+        quota_bytes: args.quota,
+        space_reservation_percent: args.space_reservation,
+        labels: args.labels.labels(),
+        ..CreateVolume { name: name.clone(), size, pool, ack, shared, policy, encrypt, ..CreateVolume::default() }
+    };
+    client.create_volume(&request).await?;
+    let volume = warnings::find_and_warn(client, &name).await?;
+    if request.address.is_some() {
+        warn_without_grant(client, &name).await?;
+    }
+    if request.pool.is_none() && request.policy.is_none() {
+        super::outlook::warn_of_default_pool(client, &volume).await?;
+    }
+    let (size, pool) = (format_bytes(volume.size), &volume.pool);
+    output::done(output, &volume, &format!("volume {name} of {size} created in pool {pool}: {}", volume.uri));
+    Ok(())
+}
+
+async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failure> {
+    let SetArgs { name, allow_less_redundancy, .. } = args;
+    // First what is refused most often: then nothing has changed.
+    let (reservation, others) =
+        args.settings.0.into_iter().partition(|(option, _)| option == SPACE_RESERVATION.definition().name);
+    let (mut options, mut done) = (settings::apply(client, "volume", &name, &reservation).await?, Vec::new());
+    if let Some(pool) = args.pool {
+        client.set_pool(&name, &SetPool { pool, allow_less_redundancy }).await?;
+        let volume = client.volume(&name).await?;
+        done.push(match volume.pool_move.map(|progress| progress.from.join(", ")) {
+            Some(from) => format!("moving from pool {from} to {}; `xsan job list` shows the progress", volume.pool),
+            None => format!("in pool {}", volume.pool),
+        });
+    }
+    options.extend(settings::apply(client, "volume", &name, &others).await?);
+    for option in &options {
+        done.push(describe(client, &name, option).await?);
+    }
+    if let Some((request, text)) = policy::assignment(args.policy, args.no_policy, allow_less_redundancy) {
+        client.set_volume_policy(&name, &request).await?;
+        done.push(text);
+    }
+    if let Some(ack) = args.ack {
+        done.push(format!("its writes are acknowledged when they are {ack}"));
+        client.set_ack(&name, &SetAck { ack }).await?;
+    }
+    output::done(output, &Done {}, &format!("volume {name}: {}", done.join("; ")));
+    Ok(())
+}
+
+/// What the new value of an option means.
+async fn describe(client: &Client, volume: &str, option: &OptionInfo) -> Result<String, Failure> {
+    let OptionInfo { name, value, number, .. } = option;
+    Ok(match (name.as_str(), *number) {
+        ("quota", None) => "quota removed".to_owned(),
+        ("quota", Some(quota)) => {
+            format!("quota set to {value} of live data{}", warnings::exceeded_quota(client, volume, quota).await?)
+        }
+        ("space-reservation", _) => match client.volume(volume).await?.space_reservation_bytes {
+            0 => "no space reserved".to_owned(),
+            bytes => format!("{} reserved", format_bytes(bytes)),
+        },
+        _ => format!("{}: {value}", name.replace('-', " ")),
+    })
 }
 
 async fn release(client: &Client, name: &str, id: Option<String>, output: Output) -> Result<(), Failure> {

@@ -8,6 +8,7 @@ use xsan_env::os;
 use xsan_host::join::identity::Identity;
 use xsan_storage::disks::scan::{ScannedDisk, scan};
 use xsan_terminal::commands::device::ScanArgs;
+use xsan_terminal::output::{Column, number, text, yes_or_no};
 use xsan_types::format_bytes;
 
 /// `client` is only used for the location of its socket.
@@ -19,18 +20,15 @@ pub(in crate::commands) async fn run(args: ScanArgs, client: Option<Client>, out
         None
     });
     let disks = scan(&os::OsRuntime::current(), identity.map(|identity| identity.cluster)).await?;
-    let header = ["path", "size", "type", "model", "usable", "reason"];
-    output::list(output, &disks, "this host has no disks", &header, &[1], row);
+    output::list(output, &disks, "this host has no disks", COLUMNS);
     Ok(())
 }
 
-fn row(disk: &ScannedDisk) -> Vec<String> {
-    vec![
-        disk.path.display().to_string(),
-        format_bytes(disk.size),
-        disk.kind.to_owned(),
-        disk.model.clone().unwrap_or_default(),
-        if disk.usable { "yes" } else { "no" }.to_owned(),
-        disk.reason.clone().unwrap_or_default(),
-    ]
-}
+const COLUMNS: &[Column<ScannedDisk>] = &[
+    text("path", |it| it.path.display().to_string()),
+    number("size", |it| format_bytes(it.size)),
+    text("type", |it| it.kind.into()),
+    text("model", |it| it.model.clone().unwrap_or_default()),
+    text("usable", |it| yes_or_no(it.usable)),
+    text("reason", |it| it.reason.clone().unwrap_or_default()),
+];

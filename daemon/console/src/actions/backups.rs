@@ -157,11 +157,20 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         if old.is_none() && find(&name).is_some() {
             return Err(invalid(format!("schedule {name} already exists"), "choose another name"));
         }
-        request.at_seconds = labelled("time of day", at.as_deref().map(time_of_day).transpose())?;
+        let at_seconds = labelled("time of day", at.as_deref().map(time_of_day).transpose())?;
         let verify_every = verify_every.as_deref().map(seconds_or_never).transpose();
-        request.verify_every_seconds = labelled("time between verifications", verify_every)?;
+        let verify_every_seconds = labelled("time between verifications", verify_every)?;
         let ChangeSchedule { every_seconds, keep, daily, weekly, time_zone } = rule?;
-        let request = SetBackupSchedule { every_seconds, keep, daily, weekly, time_zone, ..request };
+        let request = SetBackupSchedule {
+            every_seconds,
+            at_seconds,
+            keep,
+            daily,
+            weekly,
+            time_zone,
+            verify_every_seconds,
+            ..request
+        };
         cx.client.set_backup_schedule(&name, &request).await?;
         Ok(format!("backup schedule {name} is set"))
     })

@@ -2,7 +2,7 @@
 
 use super::list::BackupInfo;
 use super::observer;
-use super::place::{KeyArgs, PlaceArg, locate};
+use super::place::Repository;
 use crate::commands::arguments::{name, name_or_snapshot};
 use crate::commands::image::unless_interrupted;
 use crate::commands::{Failure, Output, output};
@@ -27,12 +27,10 @@ pub struct CreateArgs {
 
 /// Where and how backups are stored.
 #[derive(Debug, Args)]
+#[command(mut_arg("place", |arg| arg.long("to")))]
 pub(super) struct Destination {
-    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
-    #[arg(long = "to", value_name = "PLACE")]
-    pub(super) place: PlaceArg,
     #[command(flatten)]
-    pub(super) key: KeyArgs,
+    pub(super) repository: Repository,
     /// Create a full backup, which does not depend on earlier ones.
     #[arg(long)]
     pub whole: bool,
@@ -57,13 +55,14 @@ pub(super) async fn create(client: &Client, args: CreateArgs, output: Output) ->
         CreateOptions { volumes, snapshot: snapshot.map(str::to_owned), whole: to.whole, allow_plain: to.allow_plain };
     let (progress, observer) = observer();
     let creating = async {
-        let location = locate(&to.place, &to.key).await?;
+        let location = to.repository.locate().await?;
         Ok(xsan_backup_client::create(client, &location, &options, &observer).await?)
     };
     let backups = unless_interrupted(progress.during(creating)).await?;
     let mut infos = backups.iter().map(|backup| BackupInfo::of(backup, &Locks::new()));
     let created = Created { first: infos.next().unwrap_or_default(), with: infos.collect() };
-    output::show(output, &created, || print(&backups, &to.place));
+    let place = to.repository.place()?;
+    output::show(output, &created, || print(&backups, &place));
     Ok(())
 }
 

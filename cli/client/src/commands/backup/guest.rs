@@ -3,7 +3,7 @@
 use super::create::{Destination, print};
 use super::list::{GuestInfo, consistency};
 use super::observer;
-use super::place::{KeyArgs, PlaceArg, locate, read, resolve};
+use super::place::Repository;
 use super::restore::{Origin, restore_all};
 use crate::commands::image::unless_interrupted;
 use crate::commands::{Failure, Output, output, refused};
@@ -84,14 +84,12 @@ pub struct RestoreArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("place", |arg| arg.long("from")))]
 pub struct DefinitionArgs {
     /// The ID of a guest's backup, or the name of a guest for its newest backup.
     backup: String,
-    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
-    #[arg(long = "from", value_name = "PLACE")]
-    pub(super) place: PlaceArg,
     #[command(flatten)]
-    pub(super) key: KeyArgs,
+    pub(super) repository: Repository,
 }
 
 pub(in crate::commands) async fn run_guest(
@@ -101,11 +99,11 @@ pub(in crate::commands) async fn run_guest(
 ) -> Result<(), Failure> {
     match command {
         GuestCommand::Backup(mut args) => {
-            resolve(client.as_ref().ok(), &mut args.to.place, &mut args.to.key).await?;
+            args.to.repository.resolve(client.as_ref().ok()).await?;
             back_up(&client?, args, output).await
         }
         GuestCommand::Restore(mut args) => {
-            resolve(client.as_ref().ok(), &mut args.from.place, &mut args.from.key).await?;
+            args.from.repository.resolve(client.as_ref().ok()).await?;
             restore(&client?, args, output).await
         }
         GuestCommand::HoldFrozen { domain, node_dir } => {
@@ -160,22 +158,22 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
     let (options, (progress, observer)) =
         (GuestOptions { domain, freeze, whole: to.whole, allow_plain: to.allow_plain }, observer());
     let working = async {
-        let location = locate(&to.place, &to.key).await?;
+        let location = to.repository.locate().await?;
         Ok(back_up_guest(client, &location, &options, &mut freezer, &observer).await?)
     };
     let result = unless_interrupted(progress.during(working)).await;
     freezer.thaw().await?;
-    let (guest, backups) = result?;
+    let ((guest, backups), place) = (result?, to.repository.place()?);
     output::show(output, &GuestInfo::of(&guest), || {
-        print(&backups, &to.place);
+        print(&backups, &place);
         let (id, state) = (short_id(guest.id), consistency(&guest));
-        output::put(&format!("backup {id} of guest {} ({state}) created at {}", guest.name, to.place));
+        output::put(&format!("backup {id} of guest {} ({state}) created at {place}", guest.name));
     });
     Ok(())
 }
 
 async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Result<(), Failure> {
-    let (store, catalog) = read(&args.from.place, &args.from.key).await?;
+    let (store, catalog) = args.from.repository.read().await?;
     let (guest, status) = (catalog.guest_to_restore(&args.backup)?, client.status().await?);
     let (id, backups) = (short_id(guest.id), disk_backups(&store, &catalog, guest)?);
     if guest.name == args.backup {
@@ -281,7 +279,7 @@ fn create_beside(path: &Path) -> Result<tempfile::NamedTempFile, Failure> {
 }
 
 pub(super) async fn definition(args: DefinitionArgs, output: Output) -> Result<(), Failure> {
-    let catalog = read(&args.place, &args.key).await?.1;
+    let catalog = args.repository.read().await?.1;
     let guest = catalog.guest(&args.backup)?;
     let value = json!({ "id": guest.id.to_string(), "guest": guest.name, "xml": guest.definition });
     output::done(output, &value, guest.definition.trim_end());

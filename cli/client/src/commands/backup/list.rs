@@ -1,6 +1,6 @@
 //! `xsan backup list`, and how backups are shown.
 
-use super::place::{KeyArgs, PlaceArg, read};
+use super::place::Repository;
 use crate::commands::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
@@ -13,13 +13,11 @@ use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
-    pub(super) place: PlaceArg,
+    #[command(flatten)]
+    pub(super) repository: Repository,
     /// List only the backups of whole guests, which `xsan virt backup` creates.
     #[arg(long)]
     guests: bool,
-    #[command(flatten)]
-    pub(super) key: KeyArgs,
 }
 
 /// The JSON form of a volume's backup. If it is unreadable, only `id` and `damage` are set.
@@ -145,7 +143,7 @@ pub(super) fn consistency(guest: &GuestBackup) -> &'static str {
 }
 
 pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> {
-    let (store, mut catalog) = read(&args.place, &args.key).await?;
+    let (store, mut catalog) = args.repository.read().await?;
     catalog.add_missing(&store).await?;
     store.lock_warnings().await.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
     let locks = store.repository.locks(&catalog.guests.backups).await.map_err(|cause| store.error(&cause))?;

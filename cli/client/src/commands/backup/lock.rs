@@ -1,7 +1,7 @@
 //! `xsan backup lock`.
 
 use super::list::{BackupInfo, infos, table};
-use super::place::{KeyArgs, PlaceArg, locate};
+use super::place::Repository;
 use crate::commands::arguments::seconds;
 use crate::commands::consent::confirm;
 use crate::commands::image::{Progress, unless_interrupted};
@@ -13,9 +13,10 @@ use xsan_backup::{LockMode, LockPolicy};
 use xsan_backup_client::{Catalog, lock_mode, lock_policy};
 
 #[derive(Debug, Args)]
+#[command(mut_arg("place", |arg| arg.help("The repository: its name or `s3://BUCKET/PREFIX`")))]
 pub struct LockArgs {
-    /// The repository: its name or `s3://BUCKET/PREFIX`.
-    pub(super) place: PlaceArg,
+    #[command(flatten)]
+    pub(super) repository: Repository,
     /// Lock each new backup for at least this long, for example `30d`. Creates the repository if there is none.
     #[arg(long, value_parser = period, value_name = "DURATION")]
     period: Option<u64>,
@@ -34,8 +35,6 @@ pub struct LockArgs {
     /// Do not ask for confirmation.
     #[arg(long, short)]
     yes: bool,
-    #[command(flatten)]
-    pub(super) key: KeyArgs,
 }
 
 fn period(text: &str) -> Result<u64, String> {
@@ -55,7 +54,7 @@ struct Status {
 }
 
 pub(super) async fn lock(args: LockArgs, output: Output) -> Result<(), Failure> {
-    let location = locate(&args.place, &args.key).await?;
+    let location = args.repository.locate().await?;
     let mode = if args.governance { LockMode::Governance } else { LockMode::Compliance };
     let policy = args.period.map(|seconds| LockPolicy { mode, seconds });
     let store = match policy {

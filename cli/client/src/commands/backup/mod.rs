@@ -16,9 +16,8 @@ pub(super) use guest::{GuestCommand, run_guest};
 pub use prune::Retention;
 
 use super::image::Progress;
-use super::{Failure, Output, output};
+use super::{Failure, Output};
 use clap::Subcommand;
-use std::io::IsTerminal;
 use std::sync::Arc;
 use xsan_api::client::Client;
 use xsan_backup_client::Observer;
@@ -85,18 +84,18 @@ pub async fn run(
     output: Output,
 ) -> Result<(), Failure> {
     let repository = match &mut command {
-        BackupCommand::Create(args) => Some((&mut args.to.place, &mut args.to.key)),
-        BackupCommand::List(args) => Some((&mut args.place, &mut args.key)),
-        BackupCommand::Verify(args) => Some((&mut args.place, &mut args.key)),
-        BackupCommand::Restore(args) => Some((&mut args.from.place, &mut args.from.key)),
-        BackupCommand::Definition(args) => Some((&mut args.place, &mut args.key)),
-        BackupCommand::Serve(args) => Some((&mut args.place, &mut args.key)),
-        BackupCommand::Lock(args) => Some((&mut args.place, &mut args.key)),
-        BackupCommand::Prune(args) => Some((&mut args.place, &mut args.key)),
+        BackupCommand::Create(args) => Some(&mut args.to.repository),
+        BackupCommand::List(args) => Some(&mut args.repository),
+        BackupCommand::Verify(args) => Some(&mut args.repository),
+        BackupCommand::Restore(args) => Some(&mut args.from.repository),
+        BackupCommand::Definition(args) => Some(&mut args.repository),
+        BackupCommand::Serve(args) => Some(&mut args.repository),
+        BackupCommand::Lock(args) => Some(&mut args.repository),
+        BackupCommand::Prune(args) => Some(&mut args.repository),
         BackupCommand::Repository(_) | BackupCommand::Schedule(_) => None,
     };
-    if let Some((place, key)) = repository {
-        place::resolve(client.as_ref().ok(), place, key).await?;
+    if let Some(repository) = repository {
+        repository.resolve(client.as_ref().ok()).await?;
     }
     match command {
         BackupCommand::Create(args) => create::create(&client?, args, output).await,
@@ -116,8 +115,6 @@ pub async fn run(
 pub(super) fn observer() -> (Arc<Progress>, Observer) {
     let progress = Arc::new(Progress::new(0));
     let shown = Arc::clone(&progress);
-    // A notice replaces the progress bar's line.
-    let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
-    let observer = Observer::new(move |text| output::remark(&format!("{clear}{text}")));
+    let observer = Observer::new(xsan_bench_client::progress::note);
     (progress, observer.with_progress(Arc::new(move |now| shown.set(now.done, now.total))))
 }

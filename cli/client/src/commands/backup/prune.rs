@@ -1,7 +1,7 @@
 //! `xsan backup prune`.
 
 use super::list::{guest_table, table};
-use super::place::{KeyArgs, PlaceArg, locate};
+use super::place::Repository;
 use crate::commands::arguments::{count, name};
 use crate::commands::consent::confirm;
 use crate::commands::{Failure, Output, output, refused};
@@ -19,8 +19,8 @@ pub type Retention = fn(&Schedule, Vec<(u64, BackupId)>) -> BTreeSet<BackupId>;
 
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
-    pub(super) place: PlaceArg,
+    #[command(flatten)]
+    pub(super) repository: Repository,
     /// IDs of backups to delete, regardless of the retention options. The ID of a guest's backup includes its disks.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
@@ -39,8 +39,6 @@ pub struct PruneArgs {
     /// Do not ask for confirmation.
     #[arg(long, short)]
     yes: bool,
-    #[command(flatten)]
-    pub(super) key: KeyArgs,
 }
 
 /// What was done, as programs read it.
@@ -60,7 +58,7 @@ struct Done {
 }
 
 pub(super) async fn prune(args: PruneArgs, retention: Retention, output: Output) -> Result<(), Failure> {
-    let store = locate(&args.place, &args.key).await?.open().await?;
+    let store = args.repository.locate().await?.open().await?;
     let filter = |backup: &Backup| args.volume.as_ref().is_none_or(|name| backup.name == *name);
     let retain = rule(&args).map(|rule| move |made| retention(&rule, made));
     let retain = retain.as_ref().map(|retain| retain as Retain<'_>);
@@ -68,7 +66,7 @@ pub(super) async fn prune(args: PruneArgs, retention: Retention, output: Output)
     let prune = Prune::plan(&store, &options).await?;
     let list = &prune.catalog.list;
     if let Some(name) = args.volume.as_ref().filter(|_| !list.backups.iter().any(filter)) {
-        let text = format!("there is no backup of volume {name} at {}", args.place);
+        let text = format!("there is no backup of volume {name} at {}", store.place);
         let next = format!("list the backups with `{}`", store.commands.list());
         return Err(refused("not_found", text, &next));
     }

@@ -1,7 +1,7 @@
 //! `xsan backup restore`.
 
 use super::observer;
-use super::place::{KeyArgs, PlaceArg, read};
+use super::place::Repository;
 use crate::commands::arguments::name;
 use crate::commands::image::{NewVolume, unless_interrupted};
 use crate::commands::{Failure, Output, output, sources, warnings};
@@ -24,10 +24,10 @@ pub struct RestoreArgs {
 
 /// Where backups are read, and how they are restored.
 #[derive(Debug, Args)]
+#[command(mut_arg("place", |arg| arg.long("from")))]
 pub(super) struct Origin {
-    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
-    #[arg(long = "from", value_name = "PLACE")]
-    pub(super) place: PlaceArg,
+    #[command(flatten)]
+    pub(super) repository: Repository,
     #[command(flatten)]
     pub(super) new: NewVolume,
     /// Skip damaged data. The skipped ranges read as zeroes.
@@ -40,12 +40,10 @@ pub(super) struct Origin {
     /// Permit a volume that is not encrypted, although the original was or may have been.
     #[arg(long)]
     allow_plain: bool,
-    #[command(flatten)]
-    pub(super) key: KeyArgs,
 }
 
 pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
-    let (store, catalog) = read(&args.from.place, &args.from.key).await?;
+    let (store, catalog) = args.from.repository.read().await?;
     let backup = catalog.volume_to_restore(&args.backup)?;
     if backup.name == args.backup {
         catalog.check_newest(&store, backup.id).await?;
@@ -100,7 +98,7 @@ async fn restore_instantly(
     backups: &[(&Backup, String)],
     from: &Origin,
 ) -> Result<(), Failure> {
-    let key_file = from.key.key_file.as_deref().map(sources::absolute).transpose()?;
+    let key_file = from.repository.key_file.as_deref().map(sources::absolute).transpose()?;
     let mut created = Vec::new();
     let mut result = async {
         for (backup, name) in backups {

@@ -1,7 +1,7 @@
 //! `xsan backup verify`.
 
 use super::observer;
-use super::place::{KeyArgs, PlaceArg, read};
+use super::place::Repository;
 use crate::commands::output::{self, line};
 use crate::commands::{Failure, Output};
 use clap::Args;
@@ -16,8 +16,8 @@ use xsan_types::{BLOCK_BYTES, format_bytes};
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
-    pub(super) place: PlaceArg,
+    #[command(flatten)]
+    pub(super) repository: Repository,
     /// Verify only these backups: IDs, or the name of a volume or guest for its newest backup.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
@@ -25,8 +25,6 @@ pub struct VerifyArgs {
     /// readability.
     #[arg(long)]
     full: bool,
-    #[command(flatten)]
-    pub(super) key: KeyArgs,
 }
 
 /// What was found, as programs read it.
@@ -70,7 +68,7 @@ struct DamagedGuest {
 }
 
 pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Output) -> Result<(), Failure> {
-    let (store, mut catalog) = read(&args.place, &args.key).await?;
+    let (store, mut catalog) = args.repository.read().await?;
     let (mut volumes, mut guests) = (BTreeSet::new(), Vec::new());
     for named in &args.backups {
         let guest = catalog.guest(named).ok();

@@ -2,6 +2,7 @@
 
 use super::{Who, mode};
 use crate::arguments::name;
+use crate::output::text;
 use crate::{Failure, Output, output};
 use clap::{Args, Subcommand};
 use xsan_api::client::Client;
@@ -65,7 +66,7 @@ pub(super) async fn run(client: &Client, command: DefaultsCommand, output: Outpu
         }
         DefaultsCommand::List(target) => client.list_default_grants(target.scope(), target.name()).await?,
     };
-    let row = |grant: &Grant| vec![grant.grantee.to_string(), mode(grant).to_owned()];
-    output::list(output, &defaults.grants, "no default grants", &["new volumes are granted to", "access"], &[], row);
+    let who = text("new volumes are granted to", |it: &Grant| it.grantee.to_string());
+    output::list(output, &defaults.grants, "no default grants", &[who, text("access", |it| mode(it).into())]);
     Ok(())
 }

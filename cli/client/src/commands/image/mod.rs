@@ -7,7 +7,7 @@ mod progress;
 pub(super) use self::progress::Progress;
 pub(super) use xsan_virt::image::{Disk, of_volume, open};
 
-use super::arguments::{count, name, size, snapshot_name};
+use super::arguments::{count, name, name_or_snapshot, size};
 use super::{Failure, Output, output, refused, sources, warnings};
 use crate::signals::Signals;
 use clap::Args;
@@ -79,7 +79,7 @@ impl From<NewVolume> for image::NewVolume {
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// Volume or snapshot to export.
-    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = volume_or_snapshot)]
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = name_or_snapshot)]
     volume: String,
     /// Image file to create, or `-` to write a raw image to standard output.
     file: PathBuf,
@@ -98,10 +98,6 @@ pub struct ExportArgs {
     allow_plain: bool,
 }
 
-fn volume_or_snapshot(text: &str) -> Result<String, String> {
-    if text.contains('@') { snapshot_name(text).map(|name| name.to_string()) } else { name(text) }
-}
-
 /// The first volume of an import, and those for the further disks of an appliance.
 #[derive(Serialize)]
 struct Imported<'a> {
@@ -112,20 +108,9 @@ struct Imported<'a> {
 
 pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) -> Result<(), Failure> {
     let ImportArgs {
-        image,
-        volume,
-        size,
-        new,
-        existing,
-        instant,
-        format,
-        trusted,
-        disk,
-        skip_checksums,
-        ignore_snapshots,
-        temp_dir,
+        image, volume, size, new, format, trusted, disk, skip_checksums, ignore_snapshots, temp_dir, ..
     } = args;
-    if instant {
+    if args.instant {
         let (source, NewVolume { pool, policy }) =
             (sources::image_location(&image, format, trusted, ignore_snapshots)?, new);
         let request = CreateImport { name: volume, source, size, pool, policy, encrypt: false, allow_plain: false };
@@ -137,13 +122,13 @@ pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) ->
             Some("pass --instant".into()),
         ));
     }
-    let new = (!existing).then(|| new.into());
+    let new = (!args.existing).then(|| new.into());
     let options =
         ImportOptions { image, format, trusted, volume, size, new, disk, skip_checksums, ignore_snapshots, temp_dir };
     let progress = Arc::new(Progress::new(0));
     let shown = Arc::clone(&progress);
     let observer = move |event| match event {
-        Event::Note(text) => Progress::remark(&text),
+        Event::Note(text) => xsan_bench_client::progress::note(&text),
         Event::Progress { done, total } => shown.set(done, total),
     };
     let mut import = Import::new(client, options, Arc::new(observer));
@@ -209,20 +194,5 @@ pub(super) async fn unless_interrupted<T>(work: impl Future<Output = Result<T, F
         () = signals.wait() => Err(refused("closed", "interrupted".into(), "")),
         () = hangup::wait() => Err(refused("closed", "interrupted: the terminal was closed".into(), "")),
         done = work => done,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_snapshot_is_named_behind_its_volume() {
-        for good in ["vm1", "vm1@monday"] {
-            assert_eq!(volume_or_snapshot(good), Ok(good.to_owned()));
-        }
-        for wrong in ["", "@monday", "vm1@", "a/b@monday"] {
-            assert!(volume_or_snapshot(wrong).is_err(), "{wrong:?}");
-        }
     }
 }

@@ -1,8 +1,9 @@
 //! How far long work is: on a terminal, and nowhere else.
 
-use std::io::{IsTerminal, Write};
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use xsan_bench_client::progress::show;
 use xsan_env::os;
 use xsan_types::format_bytes;
 
@@ -14,31 +15,21 @@ pub(in crate::commands) struct Progress {
 }
 
 impl Progress {
-    /// So many bytes are to be done; 0: nobody knows.
+    /// `total` is in bytes, or 0 if it is unknown.
     pub fn new(total: u64) -> Self {
         Self { done: AtomicU64::new(0), total: AtomicU64::new(total) }
     }
 
-    /// So many more are read.
     pub fn add(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// So many bytes are done, of so many.
     pub fn set(&self, done: u64, total: u64) {
         self.done.store(done, Ordering::Relaxed);
         self.total.store(total, Ordering::Relaxed);
     }
 
-    /// Prints a line on standard error, in place of the progress.
-    pub fn remark(text: &str) {
-        if std::io::stderr().is_terminal() {
-            drop(Line);
-        }
-        crate::commands::output::remark(text);
-    }
-
-    /// Tells it while the work lasts.
+    /// Shows the progress while the work lasts.
     pub async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         tokio::select! {
             biased;
@@ -48,12 +39,9 @@ impl Progress {
     }
 
     async fn report(&self) -> ! {
-        if !std::io::stderr().is_terminal() {
-            std::future::pending::<!>().await;
-        }
         let env = os::OsRuntime::current();
         let (mut began, mut last) = (env.now(), 0);
-        let _line = Line;
+        let _cleared = DropGuard::new((), |()| show(""));
         loop {
             env.sleep(REPORT_EVERY).await;
             let (done, total) = (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed));
@@ -62,18 +50,8 @@ impl Progress {
                 began = env.now();
                 continue;
             }
-            let reported = sentence(done, total, env.now().since(began));
-            let _ = write!(std::io::stderr().lock(), "\r\x1b[K{reported}");
+            show(&sentence(done, total, env.now().since(began)));
         }
-    }
-}
-
-/// Leaves the terminal as it was.
-struct Line;
-
-impl Drop for Line {
-    fn drop(&mut self) {
-        let _ = write!(std::io::stderr().lock(), "\r\x1b[K");
     }
 }
 

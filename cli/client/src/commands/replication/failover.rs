@@ -1,6 +1,6 @@
 //! Tests a failover, and exchanges the roles of the sites.
 
-use super::{GroupName, show};
+use super::GroupName;
 use crate::consent::confirm;
 use crate::{Failure, Output, output, refused};
 use clap::Args;
@@ -87,7 +87,7 @@ fn consequence(group: &ReplicationInfo, wanted: Option<&str>) -> Option<String> 
 
 pub(super) async fn promote(client: &Client, args: PromoteArgs, output: Output) -> Result<(), Failure> {
     let PromoteArgs { group: GroupName { name }, force, point, yes } = args;
-    let before = show::get(client, &name).await?;
+    let before = client.show_group(&name).await?;
     if let Some(text) =
         consequence(&before, point.as_deref()).filter(|_| force && before.role == ReplicationRole::Replica)
     {
@@ -99,7 +99,7 @@ pub(super) async fn promote(client: &Client, args: PromoteArgs, output: Output) 
     let (mut shown, mut failures) = (group.state_in_text(), 0);
     while group.is_promoting {
         OsRuntime::current().sleep(POLL_EVERY).await;
-        group = show::get(client, &name).await?;
+        group = client.show_group(&name).await?;
         failures = if group.error.is_some() { failures + 1 } else { 0 };
         if group.is_promoting && shown != group.state_in_text() {
             shown = group.state_in_text();

@@ -1,84 +1,54 @@
 //! Prints groups and peers.
 
-use crate::{Failure, Output, output};
-use xsan_api::client::Client;
+use crate::output::{Column, line, number, or_dash, rows, text};
 use xsan_api::text::{exact_duration, in_words, time_of};
 use xsan_api::{RecoveryPoint, ReplicationInfo, SiteInfo};
 use xsan_types::format_bytes;
 
-pub(super) async fn get(client: &Client, name: &str) -> Result<ReplicationInfo, Failure> {
-    Ok(client.show_group(name).await?)
-}
+pub(super) const GROUPS: &[Column<ReplicationInfo>] = &[
+    text("group", |it| it.name.clone()),
+    text("role", ReplicationInfo::role_in_text),
+    text("peer", ReplicationInfo::peer_in_text),
+    number("volumes", |it| it.volumes.len().to_string()),
+    number("age", ReplicationInfo::age_in_text),
+    number("held", |it| or_dash(it.held_bytes.map(format_bytes))),
+    text("state", ReplicationInfo::state_in_text),
+];
 
-pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure> {
-    let groups = client.list_groups().await?;
-    output::show(output, &groups, || {
-        if groups.is_empty() {
-            return output::put("no replication groups; see `xsan replication invite --help`");
-        }
-        let row = |it: &ReplicationInfo| {
-            let held = it.held_bytes.map_or_else(|| "-".to_owned(), format_bytes);
-            vec![
-                it.name.clone(),
-                it.role_in_text(),
-                it.peer_in_text(),
-                it.volumes.len().to_string(),
-                it.age_in_text(),
-                held,
-                it.state_in_text(),
-            ]
-        };
-        output::table(
-            &["group", "role", "peer", "volumes", "age", "held", "state"],
-            &[3, 4, 5],
-            groups.iter().map(row).collect(),
-        );
-    });
-    Ok(())
-}
+pub(super) const PEERS: &[Column<SiteInfo>] = &[
+    text("peer", |it| it.name.clone()),
+    text("addresses", |it| it.addresses.join(", ")),
+    text("pool", |it| it.pool.as_deref().unwrap_or("default").into()),
+    number("limit", |it| it.limit_bytes.map_or("none".into(), |limit| format!("{}/s", format_bytes(limit)))),
+    text("state", |it| it.error.as_deref().unwrap_or(if it.is_paired { "paired" } else { "invited" }).into()),
+];
 
-pub(super) async fn group(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    let group = get(client, name).await?;
-    output::show(output, &group, || {
-        let lines = [
-            ("role", Some(group.role_in_text())),
-            ("peer", Some(group.peer_in_text())),
-            ("volumes", Some(group.volumes.join(", "))),
-            ("label", group.label.clone()),
-            ("guest", group.guest.clone()),
-            ("interval", Some(exact_duration(group.every_seconds.into()))),
-            (
-                "age",
-                Some(format!("{} (warns after {})", group.age_in_text(), exact_duration(group.warn_seconds.into()))),
-            ),
-            ("state", Some(group.state_in_text())),
-            ("next step", group.next_step.clone()),
-            ("diverged", Some(group.diverged.join(", ")).filter(|names| !names.is_empty())),
-        ];
-        for (label, value) in lines {
-            value.iter().for_each(|value| output::put(&format!("{label:<11}{value}")));
-        }
-        let row = |it: &RecoveryPoint| {
-            vec![it.name.clone(), time_of(it.millis), in_words(it.age_seconds), it.volumes.join(", ")]
-        };
-        if !group.points.is_empty() {
-            output::put("");
-            output::table(&["recovery point", "time", "age", "volumes"], &[2], group.points.iter().map(row).collect());
-        }
-    });
-    Ok(())
-}
+const POINTS: &[Column<RecoveryPoint>] = &[
+    text("recovery point", |it| it.name.clone()),
+    text("time", |it| time_of(it.millis)),
+    number("age", |it| in_words(it.age_seconds)),
+    text("volumes", |it| it.volumes.join(", ")),
+];
 
-pub(super) async fn peers(client: &Client, output: Output) -> Result<(), Failure> {
-    let peers = client.list_sites().await?;
-    output::show(output, &peers, || {
-        let row = |it: &SiteInfo| {
-            let state = it.error.clone().unwrap_or_else(|| if it.is_paired { "paired" } else { "invited" }.to_owned());
-            let pool = it.pool.clone().unwrap_or_else(|| "default".to_owned());
-            let limit = it.limit_bytes.map_or_else(|| "none".to_owned(), |limit| format!("{}/s", format_bytes(limit)));
-            vec![it.name.clone(), it.addresses.join(", "), pool, limit, state]
-        };
-        output::table(&["peer", "addresses", "pool", "limit", "state"], &[3], peers.iter().map(row).collect());
-    });
-    Ok(())
+pub(super) fn group(group: &ReplicationInfo) {
+    let [every, warn_after] = [group.every_seconds, group.warn_seconds].map(|time| exact_duration(time.into()));
+    let lines = [
+        ("role", Some(group.role_in_text())),
+        ("peer", Some(group.peer_in_text())),
+        ("volumes", Some(group.volumes.join(", "))),
+        ("label", group.label.clone()),
+        ("guest", group.guest.clone()),
+        ("interval", Some(every)),
+        ("age", Some(format!("{} (warns after {warn_after})", group.age_in_text()))),
+        ("state", Some(group.state_in_text())),
+        ("next step", group.next_step.clone()),
+        ("diverged", Some(group.diverged.join(", ")).filter(|names| !names.is_empty())),
+    ];
+    for (label, value) in lines {
+        value.inspect(|value| line!("{label:<11}{value}"));
+    }
+    if !group.points.is_empty() {
+        line!();
+        rows(&group.points, POINTS);
+    }
 }

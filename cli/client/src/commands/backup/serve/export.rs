@@ -7,11 +7,11 @@ use futures::{StreamExt, TryStreamExt, stream};
 use std::future::ready;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 use xsan_backup::Reader;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, Env, lock};
+use xsan_env::{Buf, Env, Mutex};
 use xsan_gateway::{Export, ExportError, ExportInfo, Exports, OpenError, ReadPiece, StatusExtent, Transport};
 use xsan_types::{BLOCK_BYTES, BlockRange, ErrorKind, Lba};
 
@@ -38,7 +38,7 @@ impl Disk {
 
     /// NBD tells a client only a number, so the cause goes to the terminal, once for repeated requests.
     fn report(&self, text: String) -> ExportError {
-        if std::mem::replace(&mut *lock(&self.last_error), text.clone()) != text {
+        if std::mem::replace(&mut *self.last_error.lock(), text.clone()) != text {
             output::remark(&format!("xsan: {text}"));
         }
         ExportError::Io
@@ -53,7 +53,7 @@ impl Disk {
         work: impl FnOnce(&mut Overlay) -> io::Result<T> + Send + 'static,
     ) -> Result<T, ExportError> {
         let overlay = self.overlay.clone().ok_or(ExportError::ReadOnly)?;
-        self.env.blocking(move || work(&mut lock(&overlay))).await.map_err(|cause| {
+        self.env.blocking(move || work(&mut overlay.lock())).await.map_err(|cause| {
             let error = self.report(format!("cannot use the overlay: {cause}"));
             if xsan_env::error::kind(&cause) == ErrorKind::NoSpace { ExportError::NoSpace } else { error }
         })

@@ -5,7 +5,7 @@ mod overlay;
 
 use self::export::{Disk, Served};
 use self::overlay::Overlay;
-use super::place::{KeyArgs, PlaceArg, read};
+use super::place::Repository;
 use crate::commands::image::unless_interrupted;
 use crate::commands::{Failure, Output, output};
 use clap::{ArgGroup, Args};
@@ -28,12 +28,12 @@ const GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("address").required(true)))]
+#[command(mut_arg("place", |arg| arg.long("from")))]
 pub struct ServeArgs {
     /// The ID of a backup, or a volume name for the newest backup of that volume.
     backup: String,
-    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
-    #[arg(long = "from", value_name = "PLACE")]
-    pub(super) place: PlaceArg,
+    #[command(flatten)]
+    pub(super) repository: Repository,
     /// Listen on a new unix socket, which only this user can use.
     #[arg(long, value_name = "PATH", group = "address")]
     socket: Option<PathBuf>,
@@ -49,8 +49,6 @@ pub struct ServeArgs {
     /// The directory for that file.
     #[arg(long, value_name = "DIR", default_value = "/var/tmp", requires = "overlay")]
     overlay_dir: PathBuf,
-    #[command(flatten)]
-    pub(super) key: KeyArgs,
 }
 
 fn address(text: &str) -> Result<SocketAddr, String> {
@@ -72,7 +70,7 @@ pub(super) async fn serve(args: ServeArgs, output: Output) -> Result<(), Failure
     let env = os::OsRuntime::current();
     let no_overlay = Failure::io(format!("cannot create the overlay in {}", args.overlay_dir.display()));
     let overlay = args.overlay.then(|| Overlay::new(&env, &args.overlay_dir)).transpose().map_err(no_overlay)?;
-    let (store, catalog) = read(&args.place, &args.key).await?;
+    let (store, catalog) = args.repository.read().await?;
     let backup = catalog.volume_to_restore(&args.backup)?.clone();
     if backup.name == args.backup {
         catalog.check_newest(&store, backup.id).await?;
