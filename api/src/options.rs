@@ -9,6 +9,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::fmt;
+use xsan_types::format_bytes;
 
 /// New values by option name: text as users write it, a boolean, a number as in [`OptionInfo::number`], or null to reset.
 pub type SetOptions = BTreeMap<String, Value>;
@@ -35,14 +37,16 @@ pub fn parse_option(option: &Definition, text: &str) -> Result<Value, String> {
     let is = |word| values::is_word(text, word);
     let number = match option.kind {
         Kind::Flag | Kind::Choice(_) | Kind::Pool => return Ok(text.into()),
-        Kind::Seconds { .. } if is("none") => 0,
-        Kind::Seconds { .. } => values::seconds_or_never(text)?.into(),
+        // As in `xsan option set`, both words turn it off.
+        Kind::Seconds { .. } if is("none") || is("never") => Ok(0),
+        Kind::Seconds { .. } => values::seconds(text).map(u64::from),
         _ if is("none") => return Ok(Value::Null),
-        Kind::Bytes => values::size(text)?,
-        Kind::Rate { .. } => values::rate(text)?,
-        Kind::Count { .. } => values::count(text)?,
-        Kind::Percent { .. } => parse_percent(text)?,
+        Kind::Bytes => values::size(text),
+        Kind::Rate { .. } => values::rate(text),
+        Kind::Count { .. } => values::count(text),
+        Kind::Percent { .. } => parse_percent(text),
     };
+    let number = number.map_err(|error| format!("{error}; or use `none`"))?;
     Ok(option.check(number)?.into())
 }
 
@@ -62,6 +66,24 @@ impl From<&SetOptions> for PolicyTerms {
             encrypt: get(option_table::POLICY_ENCRYPT).map(|value| *value == true),
             space_reservation_percent: number(option_table::POLICY_SPACE_RESERVATION),
         }
+    }
+}
+
+impl fmt::Display for PolicyTerms {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let all = [
+            self.pool.as_ref().map(|pool| format!("in pool {pool}")),
+            (self.compress == Some(true)).then(|| "new data is compressed".to_owned()),
+            (self.encrypt == Some(true)).then(|| "volumes are encrypted".to_owned()),
+            self.space_reservation_percent.map(|percent| format!("{percent} % of each volume's size reserved")),
+            self.min_iops.map(|least| format!("{least} IOPS reserved per volume")),
+            self.max_iops.map(|most| format!("at most {most} IOPS")),
+            self.max_bandwidth.map(|most| format!("at most {}/s", format_bytes(most))),
+            self.burst_seconds.map(|time| format!("burst allowance of {}", values::duration(time))),
+            self.ack.as_ref().map(|ack| format!("writes are acknowledged when they are {ack}")),
+        ];
+        let set = Vec::from_iter(all.into_iter().flatten()).join(", ");
+        f.write_str(if set.is_empty() { "no settings" } else { &set })
     }
 }
 

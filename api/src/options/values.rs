@@ -88,6 +88,14 @@ pub fn seconds(text: &str) -> Result<u32, String> {
     }
 }
 
+/// A configured duration, without rounding and in a form that flags accept: `90s` is `1m30s`.
+pub fn duration(seconds: u64) -> String {
+    let parts = [(seconds / 86_400, 'd'), (seconds / 3600 % 24, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];
+    let text: String =
+        parts.iter().filter(|(count, _)| *count > 0).map(|(count, unit)| format!("{count}{unit}")).collect();
+    if text.is_empty() { "0s".to_owned() } else { text }
+}
+
 /// As [`seconds`], or `never`: 0.
 pub fn seconds_or_never(text: &str) -> Result<u32, String> {
     if is_word(text, "never") { Ok(0) } else { seconds(text).map_err(|error| format!("{error}; or use `never`")) }

@@ -16,7 +16,7 @@ mod workload;
 pub use latency::Percentiles;
 pub use report::{Measurement, Report, WorkloadResult};
 pub use run::{Bench, Options};
-pub use volumes::{Cleaned, remove_leftovers};
+pub use volumes::{Cleaned, delete_measurement, remove_leftovers};
 pub use workload::Workload;
 
 use xsan_api::ApiError;

@@ -12,8 +12,8 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    BENCHMARK, BENCHMARK_SETUP, ClusterStatus, CreateVolume, DeleteVolume, Done, MarkIncomplete, TOKEN_SEPARATOR,
-    VolumeInfo, command,
+    BENCHMARK, BENCHMARK_SETUP, ClusterStatus, CreateVolume, DeleteVolume, MarkIncomplete, TOKEN_SEPARATOR, VolumeInfo,
+    command,
 };
 use xsan_env::Env;
 use xsan_types::ErrorKind::Unavailable;
@@ -108,17 +108,14 @@ async fn delete(client: &Client, name: &str, request: DeleteVolume) -> Result<()
     if is_refusal(&deleted, "not_found") { Ok(()) } else { deleted.map(drop) }
 }
 
-/// The volume of `xsan policy reservable --measure` also has a policy of its own name, and may have a snapshot.
-async fn delete_leftover(client: &Client, name: &str, policy: Option<&str>) -> Result<(), Error> {
-    let is_measurement = policy == Some(name);
-    delete(client, name, DeleteVolume { with_snapshots: is_measurement, ..PERMANENTLY }).await?;
-    if !is_measurement {
-        return Ok(());
-    }
+/// Deletes the volume of `xsan policy reservable --measure`, which also has a policy of its own name, and may have a snapshot.
+/// `is_own`: it is not a leftover, and the caller may still be connected.
+pub async fn delete_measurement(client: &Client, name: &str, is_own: bool) -> Result<(), Error> {
+    delete(client, name, DeleteVolume { force: is_own, with_snapshots: true, now: true }).await?;
     match client.delete_policy(name).await {
         // A concurrent run has deleted it, or somebody has put it to use.
-        Ok(Done {}) | Err(Error::Refused(_)) => Ok(()),
-        Err(error) => Err(error),
+        Err(Error::Refused(refusal)) if !is_own || refusal.kind == "not_found" => Ok(()),
+        deleted => deleted.map(drop),
     }
 }
 
@@ -152,7 +149,10 @@ pub async fn remove_leftovers(client: &Client, status: &ClusterStatus) -> Result
         let Some(mark) = incomplete else { continue };
         match (mark.operation.as_str(), mark.running) {
             (BENCHMARK, Some(false)) => {
-                delete_leftover(client, name, policy.as_deref()).await?;
+                match policy.as_ref() == Some(name) {
+                    true => delete_measurement(client, name, false).await?,
+                    false => delete(client, name, PERMANENTLY).await?,
+                }
                 cleaned.deleted.push(name.clone());
                 continue;
             }

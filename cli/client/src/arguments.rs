@@ -1,10 +1,17 @@
 //! Parsers for the arguments that several commands share.
 
+use crate::Failure;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
+use std::path::{Path, PathBuf};
 use xsan_api::FailureDomain;
 pub use xsan_api::values::*;
 use xsan_types::{Scheme, SchemeError};
+
+/// A path that does not depend on the working directory, which the daemon does not share.
+pub fn absolute(path: &Path) -> Result<PathBuf, Failure> {
+    std::path::absolute(path).map_err(Failure::io(format!("cannot resolve {}", path.display())))
+}
 
 /// `VOLUME@SNAPSHOT`.
 #[derive(Clone, Debug)]

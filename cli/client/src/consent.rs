@@ -20,7 +20,7 @@ pub fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
 
 /// Requires `expected` as the answer to `prompt`. `requirement` and `action` are for the error messages.
 pub fn ask(prompt: &str, expected: &str, requirement: &str, action: &str) -> Result<(), Failure> {
-    let refuse = |message| Err(Failure::Usage(message, Some("pass --yes to skip the confirmation".to_owned())));
+    let refuse = |message| Err(Failure::usage(message, "pass --yes to skip the confirmation"));
     if !std::io::stdin().is_terminal() {
         return refuse(format!("{requirement}, but standard input is not a terminal"));
     }
@@ -50,7 +50,7 @@ pub fn accept_data_loss(message: &str, alternatives: &str) -> Result<(), Failure
 pub async fn to_loss(call: Call<'_, LossQuery, Vec<AtRisk>>, accepted: bool) -> Result<bool, Failure> {
     if accepted {
         let loss = AtRisk::describe(&call.await?);
-        loss.inspect(|loss| output::remark(&format!("warning: {loss}")));
+        loss.inspect(|loss| output::warning!("{loss}"));
         return Ok(true);
     }
     loss_of(call).await?.map_or(Ok(false), |loss| accept_data_loss(&loss, xsan_api::AVOID_DATA_LOSS).map(|()| true))

@@ -1,6 +1,6 @@
 //! Selects the daemon that a command calls: an admin socket, or an HTTPS URL.
 
-use crate::failure::{Failure, no_admin};
+use crate::failure::Failure;
 use crate::{node_dir, output};
 use clap::Args;
 use std::path::{Path, PathBuf};
@@ -27,8 +27,11 @@ pub struct Endpoint {
     admin_ca: Option<PathBuf>,
 }
 
-fn usage(message: &str, next_step: &str) -> Failure {
-    Failure::Usage(message.to_owned(), Some(next_step.to_owned()))
+fn no_admin() -> Failure {
+    Failure::usage(
+        "no cluster found: this host is not a cluster node, and no admin socket was specified",
+        "run `xsan cluster init` or `xsan node join`; for another cluster, pass --admin DIR/admin.sock or set XSAN_ADMIN",
+    )
 }
 
 fn unreadable(path: &Path) -> impl FnOnce(std::io::Error) -> Failure {
@@ -45,7 +48,7 @@ impl Endpoint {
         let env = OsRuntime::current();
         let client = match self.url() {
             Some(url) if url.starts_with("http://") => {
-                return Err(usage(
+                return Err(Failure::usage(
                     "the URL must begin with https://",
                     "give the daemon's HTTPS address, or the path of its admin socket",
                 ));
@@ -62,12 +65,13 @@ impl Endpoint {
     pub fn require_local(&self, what: &str) -> Result<(), Failure> {
         let message = format!("this command does not work over HTTPS, because it uses the host's {what}");
         let next_step = "run it on a host of the cluster, without a URL in --admin or XSAN_ADMIN";
-        self.url().map_or(Ok(()), |_| Err(usage(&message, next_step)))
+        self.url().map_or(Ok(()), |_| Err(Failure::usage(&message, next_step)))
     }
 
     fn ca(&self) -> Result<String, Failure> {
         let next_step = "pass --admin-ca FILE or set XSAN_ADMIN_CA; `xsan api-token ca` on a host prints the cluster's";
-        let path = self.admin_ca.as_ref().ok_or_else(|| usage("a URL requires a CA certificate", next_step))?;
+        let path =
+            self.admin_ca.as_ref().ok_or_else(|| Failure::usage("a URL requires a CA certificate", next_step))?;
         input::read_pem(path).map_err(unreadable(path))
     }
 
@@ -77,7 +81,8 @@ impl Endpoint {
         }
         let next_step =
             "pass --admin-token-file FILE or set XSAN_ADMIN_TOKEN; `xsan api-token create` on a host prints one";
-        let token = std::env::var_os(TOKEN_VARIABLE).ok_or_else(|| usage("a URL requires an API token", next_step))?;
+        let token =
+            std::env::var_os(TOKEN_VARIABLE).ok_or_else(|| Failure::usage("a URL requires an API token", next_step))?;
         Ok(token.to_string_lossy().into_owned())
     }
 }

@@ -13,8 +13,6 @@ const UNHEALTHY: u8 = 3;
 pub enum Failure {
     /// An error of the daemon, or one in its form.
     Error(ApiError),
-    /// Invalid use: the message and the next step.
-    Usage(String, Option<String>),
     /// A check found problems, and has already printed them.
     Unhealthy,
 }
@@ -22,17 +20,6 @@ pub enum Failure {
 /// An error in the form of the admin API. `next_step` is empty if there is no advice.
 pub fn refused(kind: &str, message: String, next_step: &str) -> Failure {
     Failure::Error(ApiError::of_kind(kind, message, next_step))
-}
-
-/// The error for a command that finds no daemon to call.
-pub fn no_admin() -> Failure {
-    Failure::Usage(
-        "no cluster found: this host is not a cluster node, and no admin socket was specified".into(),
-        Some(
-            "run `xsan cluster init` or `xsan node join`; for another cluster, pass --admin DIR/admin.sock or set XSAN_ADMIN"
-                .into(),
-        ),
-    )
 }
 
 impl<E: Into<ApiError>> From<E> for Failure {
@@ -59,6 +46,11 @@ fn exit_code(kind: &str) -> u8 {
 }
 
 impl Failure {
+    /// Invalid use of a command. `next_step` is empty if there is no advice.
+    pub fn usage(message: impl Into<String>, next_step: &str) -> Self {
+        Self::Error(ApiError::new(ErrorKind::Invalid, message, next_step))
+    }
+
     /// Converts an error of the operating system; `what` says what failed.
     pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
         let what: String = what.into();
@@ -78,9 +70,6 @@ impl Failure {
     pub fn error(&self) -> Option<ApiError> {
         match self {
             Self::Error(error) => Some(error.clone()),
-            Self::Usage(message, next) => {
-                Some(ApiError::new(ErrorKind::Invalid, message, next.as_deref().unwrap_or("")))
-            }
             Self::Unhealthy => None,
         }
     }

@@ -7,6 +7,7 @@ use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, LineStyle
 use serde::Serialize;
 use std::io::{ErrorKind, Write};
 use xsan_api::ApiError;
+pub use xsan_api::values::duration;
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -144,14 +145,6 @@ pub fn word(variant: &impl Serialize) -> String {
 /// A cell with a truth value.
 pub fn yes_or_no(value: bool) -> String {
     if value { "yes" } else { "no" }.to_owned()
-}
-
-/// A configured duration, without rounding and in a form that flags accept: `90s` is `1m30s`.
-pub fn duration(seconds: u64) -> String {
-    let parts = [(seconds / 86_400, 'd'), (seconds / 3600 % 24, 'h'), (seconds / 60 % 60, 'm'), (seconds % 60, 's')];
-    let text: String =
-        parts.iter().filter(|(count, _)| *count > 0).map(|(count, unit)| format!("{count}{unit}")).collect();
-    if text.is_empty() { "0s".to_owned() } else { text }
 }
 
 /// `numbers` lists the columns that are aligned to the right.

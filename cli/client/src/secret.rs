@@ -19,10 +19,10 @@ pub fn or_from_input<T: FromStr<Err: ToString>>(argument: Option<T>, noun: &str)
         read.and_then(|_| input::decode_text(&bytes)).map_err(Failure::io(format!("cannot read the {noun}")))?
     };
     match text.trim() {
-        "" => Err(Failure::Usage(
+        "" => Err(Failure::usage(
             format!("the {noun} is missing"),
-            Some("enter it at the prompt, or pass it on standard input or as an argument".into()),
+            "enter it at the prompt, or pass it on standard input or as an argument",
         )),
-        text => text.parse().map_err(|error: T::Err| Failure::Usage(error.to_string(), None)),
+        text => text.parse().map_err(|error: T::Err| Failure::usage(error.to_string(), "")),
     }
 }

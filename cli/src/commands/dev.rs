@@ -157,6 +157,6 @@ fn tls(args: &DevArgs, env: &xsan_env::Env) -> Result<Tls, Failure> {
     let (certificate, key) = (read(certificate)?, read(key)?);
     let ca = args.tls_client_ca.as_ref().map(read).transpose()?;
     let config = server_config(env, &certificate, &key, ca.as_deref())
-        .map_err(|error| Failure::Usage(format!("TLS: {error}"), None))?;
+        .map_err(|error| Failure::usage(format!("TLS: {error}"), ""))?;
     Ok(Tls::new(TlsMode::Required, config))
 }

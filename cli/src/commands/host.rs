@@ -9,19 +9,18 @@ pub(super) mod start;
 use self::address::with_port;
 use self::new_node::NewNode;
 use self::start::start_daemon;
-use super::arguments::{count, seconds};
-use super::failure::no_admin;
+use super::arguments::{absolute, count, seconds};
 use super::serve::{Sockets, start_workers};
 use super::service::Manager;
-use super::{Failure, Output, node_dir, output, warnings};
+use super::{Failure, Output, consent, node_dir, output, warnings};
 use clap::{Args, Subcommand};
-use serde::Serialize;
+use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{CreateToken, HealthCode, command};
+use xsan_api::{ConfirmedHistory, CreateToken, HealthCode, command};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::shutdown::Step;
 use xsan_env::net::UnixOptions;
@@ -31,7 +30,7 @@ use xsan_gateway::tls::Tls;
 use xsan_host::join::{JoinOptions, Place, preflight, unfinished};
 use xsan_host::settings::Settings;
 use xsan_host::{Host, HostOptions, join, settings};
-use xsan_terminal::commands::{history, shutdown, upgrade};
+use xsan_terminal::commands::{shutdown, upgrade};
 use xsan_terminal::signals::Signals;
 use xsan_types::format_bytes;
 
@@ -64,7 +63,11 @@ pub(super) enum ClusterCommand {
     ///
     /// It ends the warning HISTORY_UNCONFIRMED, and does nothing without it.
     #[allow(clippy::doc_markdown, reason = "the text of --help")]
-    ConfirmHistory(history::ConfirmHistoryArgs),
+    ConfirmHistory {
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
     /// Create a join token for another host, or list and revoke tokens.
     #[command(args_conflicts_with_subcommands = true)]
     Token {
@@ -104,10 +107,7 @@ fn validity(text: &str) -> Result<u64, String> {
 }
 
 fn token_number(text: &str) -> Result<u64, String> {
-    match text.parse() {
-        Ok(number) => Ok(number),
-        Err(_) => text.parse().map(|token: join::TokenText| token.0.number()),
-    }
+    text.parse().or_else(|_| text.parse().map(|token: join::TokenText| token.0.number()))
 }
 
 #[derive(Debug, Args)]
@@ -146,41 +146,33 @@ pub(super) struct RunArgs {
     console: Option<std::net::SocketAddr>,
 }
 
-/// The result of `cluster init` and `cluster token`.
-#[derive(Serialize)]
-struct Joined<'a> {
-    node: &'a str,
-    token: Option<String>,
-}
-
-pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, output: Output) -> Result<(), Failure> {
+/// Not all commands need the `client`.
+pub(super) async fn cluster(
+    command: ClusterCommand,
+    client: Result<Client, Failure>,
+    output: Output,
+) -> Result<(), Failure> {
     match command {
-        ClusterCommand::Init(node) => init(*node, output).await,
-        ClusterCommand::Recover(args) => recover::run(*args, client, output).await,
-        ClusterCommand::Shutdown(args) => shutdown::run(&client.ok_or_else(no_admin)?, args, output).await,
-        ClusterCommand::ConfirmHistory(args) => history::run(&client.ok_or_else(no_admin)?, args, output).await,
-        ClusterCommand::Upgrade { command } => upgrade::run(&client.ok_or_else(no_admin)?, command, output).await,
-        ClusterCommand::Token { command: Some(command), .. } => {
-            token(&client.ok_or_else(no_admin)?, command, output).await
+        ClusterCommand::Init(node) => init(*node, output).await?,
+        ClusterCommand::Recover(args) => recover::run(*args, client.ok(), output).await?,
+        ClusterCommand::Shutdown(args) => shutdown::run(&client?, args, output).await?,
+        ClusterCommand::Upgrade { command } => upgrade::run(&client?, command, output).await?,
+        ClusterCommand::ConfirmHistory { yes } => {
+            let client = client?;
+            consent::confirm(yes, &format!("{} Free the kept data?", ConfirmedHistory::RISK))?;
+            let confirmed = client.confirm_history().await?;
+            output::done(output, &confirmed, &confirmed.describe());
         }
         ClusterCommand::Token { command: None, seconds, uses } => {
-            let client = client.ok_or_else(no_admin)?;
-            let request = CreateToken { seconds, uses };
-            let token = client.create_join_token(&request).await?;
+            let token = client?.create_join_token(&CreateToken { seconds, uses }).await?;
             output::done(output, &token, &token.token);
-            Ok(())
         }
-    }
-}
-
-async fn token(client: &Client, command: TokenCommand, output: Output) -> Result<(), Failure> {
-    match command {
-        TokenCommand::List => {
-            let tokens = client.list_join_tokens().await?;
+        ClusterCommand::Token { command: Some(TokenCommand::List), .. } => {
+            let tokens = client?.list_join_tokens().await?;
             output::show(output, &tokens, || output::tokens(&tokens));
         }
-        TokenCommand::Revoke { token } => {
-            let done = client.revoke_join_token(&token.to_string()).await?;
+        ClusterCommand::Token { command: Some(TokenCommand::Revoke { token }), .. } => {
+            let done = client?.revoke_join_token(&token.to_string()).await?;
             output::done(output, &done, &format!("token {token} revoked"));
         }
     }
@@ -213,8 +205,7 @@ async fn init(node: NewNode, output: Output) -> Result<(), Failure> {
         own_file(&place),
         command!("node join {} --peer {} --device /dev/DISK", token, address)
     );
-    let joined = Joined { node: name, token: Some(token) };
-    output::done(output, &joined, &text);
+    output::done(output, &json!({ "node": name, "token": token }), &text);
     Ok(())
 }
 
@@ -241,7 +232,7 @@ pub(super) async fn join(mut args: JoinArgs, output: Output) -> Result<(), Failu
     };
     let role = if args.witness { " as its witness" } else { "" };
     let text = format!("{name} has joined the cluster{role}{disks}");
-    output::done(output, &Joined { node: name, token: None }, &text);
+    output::done(output, &json!({ "node": name, "token": null }), &text);
     Ok(())
 }
 
@@ -253,7 +244,7 @@ async fn enter(
     peers: &[String],
     place: &mut Place,
 ) -> Result<usize, Failure> {
-    let warn = |warning: &String| output::remark(&format!("warning: {warning}"));
+    let warn = |warning: &String| output::warning!("{warning}");
     if args.witness && args.replace && args.node.intent(true).default_name {
         preflight::copy_witness_names(env, place, token, peers).await?;
     }
@@ -261,7 +252,7 @@ async fn enter(
     let options = JoinOptions { replaces: args.replace, accept_data_loss: args.accept_data_loss };
     let joined = match join::join(args.witness, env, place, token, peers, options).await {
         Err(ClusterError::WouldLoseData(loss)) => {
-            super::consent::accept_data_loss(&loss, xsan_api::AVOID_DATA_LOSS)?;
+            consent::accept_data_loss(&loss, xsan_api::AVOID_DATA_LOSS)?;
             join::join(args.witness, env, place, token, peers, JoinOptions { accept_data_loss: true, ..options })
                 .await?
         }
@@ -279,10 +270,10 @@ async fn warn_of_inheritance(client: &Client, name: &str) {
     warnings::warn_of(client, HealthCode::DEVICE_SMALL, name).await;
     let nodes = client.status().await.map(|status| status.nodes).unwrap_or_default();
     if nodes.iter().any(|node| node.name == name && node.state == "draining") {
-        output::remark(&format!(
-            "warning: {name} is drained, like the host that it replaces\n  to store data on it again: `{}`",
+        output::warning!(
+            "{name} is drained, like the host that it replaces\n  to store data on it again: `{}`",
             command!("node drain {} --cancel", name)
-        ));
+        );
     }
 }
 
@@ -303,8 +294,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     descriptors::raise_limit();
     let mut signals = Signals::new()?;
     let manager = Manager::of_environment();
-    let config =
-        std::path::absolute(&args.config).map_err(ClusterError::io("cannot resolve the path of the settings"))?;
+    let config = absolute(&args.config)?;
     let dir = config.parent().unwrap_or(Path::new("/")).to_owned();
     recover::refuse_interrupted(&dir)?;
     let settings = Settings::read(&config)?;
@@ -319,7 +309,8 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let limits = Limits { tcp_multi_conn: settings.nbd_multi_conn, ..Limits::default() };
     let mut stdin = Box::pin(async {
         match args.until_stdin_ends {
-            true => stdin_ends(&env).await,
+            // An error is an end as well.
+            true => drop(env.blocking(|| std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink())).await),
             false => std::future::pending().await,
         }
     });
@@ -405,16 +396,10 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     }
     if is_faulty {
         let next = "the log has the reason; if the cluster uses a newer release, upgrade this host";
-        return Err(Failure::Usage("this node's metadata replica has stopped".into(), Some(next.into())));
+        return Err(Failure::usage("this node's metadata replica has stopped", next));
     }
     if cluster_limit.is_some() {
         manager.stay_stopped();
     }
     Ok(())
-}
-
-async fn stdin_ends(env: &Env) {
-    // An error is an end as well.
-    let read = env.blocking(|| std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink()));
-    drop(read.await);
 }

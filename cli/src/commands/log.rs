@@ -1,10 +1,11 @@
 //! Where logs go: stderr. Of a daemon that no systemd started that is `xsan.log` in its directory, which nobody else keeps short.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
+use xsan_env::Mutex;
 
 /// Name of that file.
 pub(super) const FILE: &str = "xsan.log";
@@ -37,7 +38,7 @@ impl Output {
 impl Write for Output {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         match DETACHED.get() {
-            Some(detached) => detached.lock().unwrap_or_else(PoisonError::into_inner).write(line),
+            Some(detached) => detached.lock().write(line),
             None => self.0.write(line),
         }
     }
@@ -124,6 +125,22 @@ fn keep_short(log: &Path, bytes_max: u64) -> io::Result<()> {
         std::fs::OpenOptions::new().write(true).open(log)?.set_len(0)?;
     }
     Ok(())
+}
+
+/// The complete lines in the last `bytes_max` bytes of a regular file, without what precedes `offset`.
+pub(super) fn tail(path: &Path, offset: u64, bytes_max: u64) -> io::Result<String> {
+    let metadata = path.metadata()?;
+    if !metadata.is_file() {
+        return Err(io::Error::other("not a regular file"));
+    }
+    let start = metadata.len().saturating_sub(bytes_max).max(offset);
+    let (mut file, mut bytes) = (std::fs::File::open(path)?, Vec::new());
+    file.seek(SeekFrom::Start(start))?;
+    file.take(bytes_max).read_to_end(&mut bytes)?;
+    // Logs can contain any bytes, so malformed ones are replaced.
+    let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
+    // A support bundle's redactor would not recognize the second half of a secret.
+    Ok(if start == offset { &text } else { text.split_once('\n').map_or("", |(_, lines)| lines) }.to_owned())
 }
 
 #[cfg(test)]

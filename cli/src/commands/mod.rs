@@ -298,8 +298,7 @@ fn wants_json() -> bool {
 fn misuse(error: &clap::Error) -> Failure {
     let text = error.to_string();
     let (message, next) = text.split_once("\n\n").unwrap_or((&text, ""));
-    let next = Some(next.trim().to_owned()).filter(|next| !next.is_empty());
-    Failure::Usage(message.trim_start_matches("error: ").trim().to_owned(), next)
+    Failure::usage(message.trim_start_matches("error: ").trim(), next.trim())
 }
 
 fn init_logs(filter: Option<&str>, server: bool) {
@@ -385,10 +384,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Virt(command) => virt::run(client(), command, cli.output).await,
         Command::Tenant(command) => tenant::run(&client()?, command, cli.output).await,
         Command::ApiToken(command) => token::run(&client()?, command, cli.output).await,
-        Command::Cluster(command @ (host::ClusterCommand::Token { .. } | host::ClusterCommand::Upgrade { .. })) => {
-            host::cluster(command, Some(client()?), cli.output).await
-        }
-        Command::Cluster(command) => host::cluster(command, client().ok(), cli.output).await,
+        Command::Cluster(command) => host::cluster(command, client(), cli.output).await,
         Command::Node(NodeCommand::Join(args)) => host::join(*args, cli.output).await,
         Command::Node(NodeCommand::Run(args)) => host::run(args).await,
         Command::Node(NodeCommand::Client(command)) => node::run(&client()?, command, cli.output).await,

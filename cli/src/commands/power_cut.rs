@@ -156,7 +156,7 @@ async fn write(storage: &Storage, paths: Vec<PathBuf>, boot: String) -> Result<(
         refuse_used(storage.buffers(), &disk, &path).await?;
         let blocks = disk.geometry().bytes.saturating_sub(2 * MARGIN_BYTES) / BLOCK_BYTES;
         if blocks < BLOCKS.0 {
-            return Err(Failure::Usage(format!("{} is smaller than 18 MiB", path.display()), None));
+            return Err(Failure::usage(format!("{} is smaller than 18 MiB", path.display()), ""));
         }
         let path = std::path::absolute(&path).map_err(Failure::io("cannot find the working directory"))?;
         header.disks.push(Area {
@@ -221,7 +221,7 @@ async fn read(storage: &Storage, area: &Area) -> Result<Vec<Option<u64>>, ApiErr
 async fn verify(storage: &Storage, record: &Path, boot: &str, output: Output) -> Result<(), Failure> {
     let text = xsan_env::input::read_text(record, RECORD_BYTES_MAX);
     let text = text.map_err(Failure::io(format!("cannot read {}", record.display())))?;
-    let wrong = || Failure::Usage(format!("{} is not the output of `xsan bench --power-cut`", record.display()), None);
+    let wrong = || Failure::usage(format!("{} is not the output of `xsan bench --power-cut`", record.display()), "");
     let (header, flushed) = parse(&text).ok_or_else(wrong)?;
     let mut report = Report { has_rebooted: header.boot != boot, disks: Vec::new() };
     for (area, flushed) in header.disks.iter().zip(flushed) {
@@ -234,9 +234,7 @@ async fn verify(storage: &Storage, record: &Path, boot: &str, output: Output) ->
     }
     output::show(output, &report, || report.disks.iter().for_each(|disk| output::put(&disk.in_text())));
     if !report.has_rebooted {
-        output::remark(
-            "warning: this host has not rebooted since the test, so the disks may not have lost their power",
-        );
+        output::warning!("this host has not rebooted since the test, so the disks may not have lost their power");
     }
     report.disks.iter().all(|disk| disk.result == Verdict::Intact).ok_or(Failure::Unhealthy)
 }

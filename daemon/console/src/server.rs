@@ -139,8 +139,10 @@ impl Visit {
             return Ok(self.end_session("/login"));
         }
         let cx = Context::load(&self.env, self.client.with_token(&token), csrf, fields, self.is_refresh).await?;
-        let (page, mut notice) = match path.strip_prefix("/actions/") {
-            Some(name) => match actions::serve(&cx, name, self.is_post).await {
+        let action = actions::at(path);
+        let section = action.map_or_else(|| Section::of(path), |action| action.section);
+        let (page, mut notice) = match action {
+            Some(action) => match actions::serve(&cx, action, self.is_post).await {
                 Ok(actions::Step::Done { outcome, command, back }) => {
                     return Ok(self.conclude(outcome, &command, &back));
                 }
@@ -160,13 +162,13 @@ impl Visit {
                 StatusCode::BAD_REQUEST => "Not possible",
                 _ => "The request failed",
             };
-            Page { section: Section::Overview, title: title.to_owned(), tools: html! {}, body: failure(&error) }
+            Page { title: title.to_owned(), tools: html! {}, body: failure(&error) }
         });
         let stored = self.jar.get(Slot::Notice).filter(|_| !self.is_refresh && notice.is_none());
         if let Some((message, command)) = stored.as_ref().and_then(|text| text.split_once('\n')) {
             notice = Some(Notice::Done { message: message.to_owned(), command: command.to_owned() });
         }
-        let mut response = respond(status, layout::framed(&cx, &page, notice.as_ref()));
+        let mut response = respond(status, layout::framed(&cx, section, &page, notice.as_ref()));
         if stored.is_some() {
             response.headers_mut().append(header::SET_COOKIE, self.jar.set(Slot::Notice, ""));
         }
@@ -196,16 +198,13 @@ impl Visit {
         if self.is_foreign {
             return Ok(Redirect::to("/login?reason=foreign").into_response());
         }
-        Ok(match self.client.with_token(token).log_in().await {
-            Ok(_) => self.redirect(ENTRY, Slot::Session, token),
-            Err(error) if status_of(&error) == StatusCode::SERVICE_UNAVAILABLE => {
-                Redirect::to("/login?reason=unavailable").into_response()
-            }
-            Err(error) if status_of(&error) == StatusCode::FORBIDDEN => {
-                Redirect::to("/login?reason=tenant").into_response()
-            }
-            Err(_) => Redirect::to("/login?reason=invalid").into_response(),
-        })
+        let reason = match self.client.with_token(token).log_in().await.map_err(|error| status_of(&error)) {
+            Ok(_) => return Ok(self.redirect(ENTRY, Slot::Session, token)),
+            Err(StatusCode::SERVICE_UNAVAILABLE) => "unavailable",
+            Err(StatusCode::FORBIDDEN) => "tenant",
+            Err(_) => "invalid",
+        };
+        Ok(Redirect::to(&format!("/login?reason={reason}")).into_response())
     }
 
     fn redirect(&self, to: &str, slot: Slot, value: &str) -> Response {

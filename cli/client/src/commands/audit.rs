@@ -45,9 +45,6 @@ fn millis_ago(seconds: u32) -> u64 {
 }
 
 /// Prints the matching entries of the audit log, the oldest first.
-///
-/// # Errors
-/// The request fails.
 pub async fn run(client: &Client, args: AuditArgs, format: Output) -> Result<(), Failure> {
     let AuditArgs { actor, result, search, since, limit } = args;
     let mut query = AuditQuery { actor, result, search, since_millis: since.map(millis_ago), ..AuditQuery::default() };
@@ -56,7 +53,7 @@ pub async fn run(client: &Client, args: AuditArgs, format: Output) -> Result<(),
         query.limit = Some(PAGE_MAX.min(limit - entries.len()));
         let page = client.search_audit_log().query(&query).await?;
         if entries.is_empty() {
-            page.warnings.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
+            page.warnings.iter().for_each(|warning| output::warning!("{warning}"));
         }
         query.before = page.next;
         if page.entries.is_empty() {
@@ -98,9 +95,6 @@ fn describe(entry: &AuditEntry) -> String {
 
 impl EventFilter {
     /// The matching events of the node's entire history, the oldest first; `None` if no filter was given.
-    ///
-    /// # Errors
-    /// A request fails.
     pub async fn search(self, client: &Client) -> Result<Option<Vec<Event>>, Failure> {
         let (kind, search, since_millis) = (self.kind, self.search, self.since.map(millis_ago));
         let mut query = EventQuery { kind, search, since_millis, ..EventQuery::default() };

@@ -171,7 +171,7 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
                 let run = wait_for(client, &name, requested.attempt).await?;
                 let infos = client.list_backup_schedules().await.unwrap_or_default();
                 for skipped in infos.iter().filter(|info| info.name == name).flat_map(|info| &info.skipped) {
-                    output::remark(&format!("warning: volume {} is skipped: it is {}", skipped.name, skipped.reason));
+                    output::warning!("volume {} is skipped: it is {}", skipped.name, skipped.reason);
                 }
                 output::done(output, &run, &format!("schedule {name} stored a backup: {}", summary(&run)));
             } else {
@@ -196,7 +196,7 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         Some(text) => match super::repository::named(client, &text).await? {
             // The key of another repository must not stay.
             Some((location, key_file)) => (Some(location), Some(key_file.unwrap_or_default())),
-            None => (Some(place(&text).map_err(|error| Failure::Usage(error, None))?), None),
+            None => (Some(place(&text).map_err(|error| Failure::usage(error, ""))?), None),
         },
     };
     let request = SetBackupSchedule {
@@ -235,10 +235,10 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     }
     if !set.unchecked_nodes.is_empty() {
         let (nodes, name) = (set.unchecked_nodes.join(", "), args.name);
-        output::remark(&format!(
-            "warning: offline nodes were not checked ({nodes}); when they are back, run `{}`",
+        output::warning!(
+            "offline nodes were not checked ({nodes}); when they are back, run `{}`",
             command!("backup schedule set {}", name)
-        ));
+        );
     }
     Ok(())
 }

@@ -10,7 +10,6 @@ use xsan_env::OsRuntime;
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 
-/// The subcommands.
 #[derive(Debug, clap::Subcommand)]
 pub enum CertificateCommand {
     /// List the certificates of the nodes.
@@ -32,10 +31,6 @@ pub enum CertificateCommand {
     },
 }
 
-/// Runs a subcommand.
-///
-/// # Errors
-/// A request fails, or a rotation is still pending.
 pub async fn run(client: &Client, command: CertificateCommand, format: Output) -> Result<(), Failure> {
     match command {
         CertificateCommand::List => {
@@ -84,11 +79,8 @@ async fn wait(
         }
         env.sleep(POLL_EVERY).await;
         let newest = client.list_certificates().await?;
-        for state in &mut states {
-            if let Some(new) = newest.iter().find(|new| new.node == state.node) {
-                state.clone_from(new);
-            }
-        }
+        states =
+            states.iter().map(|old| newest.iter().find(|new| new.node == old.node).unwrap_or(old).clone()).collect();
     }
 }
 

@@ -3,7 +3,7 @@
 mod files;
 
 use self::files::Files;
-use crate::arguments::name;
+use crate::arguments::{absolute, name};
 use crate::consent::confirm;
 use crate::output::{Column, number, or_dash, text};
 use crate::{Failure, Output, output};
@@ -14,7 +14,6 @@ use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{ClientInfo, CreateClient, IssuedCertificate, RotateClient, command};
 
-/// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
     /// Create a client, and write its key and certificates.
@@ -71,10 +70,6 @@ pub struct Confirmed {
     yes: bool,
 }
 
-/// Runs a command.
-///
-/// # Errors
-/// The daemon refused it, or the files cannot be written.
 pub async fn run(client: &Client, command: ClientCommand, output: Output) -> Result<(), Failure> {
     match command {
         ClientCommand::Create(args) => issue(client, args, true, output).await?,
@@ -108,8 +103,7 @@ async fn issue(
     is_new: bool,
     output: Output,
 ) -> Result<(), Failure> {
-    let dir = std::path::absolute(dir.unwrap_or_else(|| name.clone().into()));
-    let dir = dir.map_err(Failure::io("cannot resolve --dir"))?;
+    let dir = absolute(&dir.unwrap_or_else(|| name.clone().into()))?;
     // First, so that no certificate is issued whose key cannot be stored.
     let files = Files::prepare(&dir, owner.as_deref(), is_new)?;
     let public_key = files.public_key.clone();

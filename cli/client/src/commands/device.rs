@@ -1,16 +1,17 @@
 //! `xsan device …`.
 
+use super::arguments::absolute;
 use super::consent::confirm;
 use super::moves::redundancy_caveat;
 use super::{Failure, Output, classes, consent, moves, output, warnings};
 use crate::output::{Column, number, text};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
-use xsan_api::LossQuery;
-use xsan_api::RemoveDeviceQuery;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, HealthCode, RemoveDevice, RemovedDevice, SetDeviceClass};
-use xsan_api::{DiskHealth, NodeStatus, command, latency_in_words};
+use xsan_api::{
+    AddDevice, AddedDevice, ApiError, DeviceInfo, DiskHealth, HealthCode, LossQuery, NodeStatus, RemoveDevice,
+    RemoveDeviceQuery, RemovedDevice, SetDeviceClass, command, latency_in_words,
+};
 use xsan_env::os;
 
 /// After so many attempts to remove a device, the command says that it is waiting: there is no move whose progress it could show.
@@ -203,11 +204,7 @@ async fn uses_classes(client: &Client) -> bool {
 }
 
 async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {
-    if request.node.is_some() {
-        return Ok(client.add_device(&request).await?);
-    }
-    // The daemon has another working directory.
-    let path = std::path::absolute(&request.path).map_err(Failure::io("cannot resolve the device path"))?;
+    let path = if request.node.is_some() { request.path } else { absolute(&request.path)? };
     Ok(client.add_device(&AddDevice { path, ..request }).await?)
 }
 
@@ -233,9 +230,9 @@ async fn removal_request(
                 false => failure,
             })?;
         if force && !accept_data_loss {
-            return Err(Failure::Usage(
+            return Err(Failure::usage(
                 format!("no volume would lose data without device {id} now, but --force requires --accept-data-loss"),
-                Some("add --accept-data-loss to give up the device, or omit --force".into()),
+                "add --accept-data-loss to give up the device, or omit --force",
             ));
         }
         if device.missing && !accept_data_loss {
@@ -285,9 +282,9 @@ async fn find(client: &Client, prefix: &str) -> Result<(NodeStatus, DeviceInfo),
     match found[..] {
         [(node, device)] => Ok((node.clone(), device.clone())),
         [] => Err(ApiError::not_found("device", prefix).into()),
-        _ => Err(Failure::Usage(
+        _ => Err(Failure::usage(
             format!("more than one device ID starts with {prefix:?}"),
-            Some("use a longer prefix; `xsan device list` shows the IDs".into()),
+            "use a longer prefix; `xsan device list` shows the IDs",
         )),
     }
 }

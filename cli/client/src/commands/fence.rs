@@ -3,10 +3,9 @@
 use super::arguments::name;
 use super::{Failure, Output, consent, output, refused};
 use clap::Args;
-use xsan_api::FenceClients;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{UnfenceClients, command};
+use xsan_api::{FenceClients, UnfenceClients, command};
 
 #[derive(Debug, Args)]
 pub struct Fence {

@@ -77,14 +77,6 @@ pub(super) async fn change(client: &Client, args: LabelArgs, output: Output) -> 
     Ok(())
 }
 
-/// Lists the volumes that match, with their status.
-pub(super) async fn list(client: &Client, filter: LabelFilter, output: Output) -> Result<(), Failure> {
-    let mut volumes = client.volumes().await?;
-    volumes.retain(|volume| filter.matches(&volume.labels));
-    output::show(output, &volumes, || output::volumes(&volumes));
-    Ok(())
-}
-
 /// Lists the volumes that match, without their status.
 pub(super) async fn find(client: &Client, selector: &[String], output: Output) -> Result<(), Failure> {
     let query = VolumeQuery { label: Some(selector.join(",")), ..VolumeQuery::default() };

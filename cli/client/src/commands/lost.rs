@@ -5,9 +5,8 @@ use super::output::{self, line};
 use super::{Failure, Output};
 use serde::Serialize;
 use std::time::Duration;
-use xsan_api::UnreadableQuery;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{LostData, LostRange, Unreadable, command};
+use xsan_api::{LostData, LostRange, Unreadable, UnreadableQuery, command};
 use xsan_env::os::OsRuntime;
 use xsan_types::format_bytes;
 

@@ -1,5 +1,6 @@
 //! `xsan volume map`, `unmap` and `mappings`, and the process behind each device. The work is done by `xsan_mapper`.
 
+use super::arguments::absolute;
 use super::{Failure, Output, output};
 use crate::output::{Column, number, or_dash, text, yes_or_no};
 use crate::signals::Signals;
@@ -81,10 +82,6 @@ fn server_address(text: &str) -> Result<String, String> {
     }
 }
 
-fn absolute(path: &std::path::Path) -> Result<PathBuf, Failure> {
-    std::path::absolute(path).map_err(Failure::io(format!("cannot resolve {}", path.display())))
-}
-
 /// The directory of the daemon's sockets.
 pub(super) fn node_directory(client: &Client) -> Result<PathBuf, Failure> {
     Ok(absolute(client.socket())?.parent().map(Into::into).unwrap_or_default())
@@ -112,7 +109,7 @@ pub async fn run(client: Result<Client, Failure>, command: MappingCommand, outpu
             )
             .await?;
             if let Some(reason) = &info.reason {
-                output::remark(&format!("warning: its I/O waits: {reason}"));
+                output::warning!("its I/O waits: {reason}");
             }
             let access = if info.read_only { ", read-only" } else { "" };
             let boot = if info.persistent { ", also after a reboot" } else { "" };
@@ -124,7 +121,7 @@ pub async fn run(client: Result<Client, Failure>, command: MappingCommand, outpu
         }
         MappingCommand::Mappings => {
             let found = ExportName::mapped().into_iter().filter_map(|name| {
-                control::info(&name).inspect_err(|error| output::remark(&format!("warning: {}", error.message))).ok()?
+                control::info(&name).inspect_err(|error| output::warning!("{}", error.message)).ok()?
             });
             let all: Vec<Info> = found.collect();
             output::list(output, &all, "no volume is mapped on this host", COLUMNS);
@@ -149,7 +146,7 @@ const COLUMNS: &[Column<Info>] = &[
 pub(super) async fn follow_resize(volume: &str, size: u64) {
     let Ok(name) = volume.parse() else { return };
     if control::wait_for_size(&OsRuntime::current(), &name, size).await == Some(false) {
-        output::remark("warning: its device on this host does not have the new size yet; see `xsan volume mappings`");
+        output::warning!("its device on this host does not have the new size yet; see `xsan volume mappings`");
     }
 }
 

@@ -13,7 +13,6 @@ pub mod device;
 pub mod explain;
 mod fence;
 pub mod grant;
-pub mod history;
 mod image;
 pub mod jobs;
 pub mod key;

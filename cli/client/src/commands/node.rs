@@ -6,14 +6,12 @@ use super::{Failure, Output, moves, output, warnings};
 use clap::Subcommand;
 use serde::Serialize;
 use std::time::Duration;
-use xsan_api::LossQuery;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    ClusterStatus, DrainNode, EncryptionState, HealthCode, Maintenance, MovingJournals, Outlook, RenameNode, StopNode,
-    VolumeInfo, command,
+    ClusterStatus, DrainNode, EncryptionState, HealthCode, LossQuery, Maintenance, MovingJournals, Outlook,
+    RemoveNodeQuery, RenameNode, StopNode, VolumeInfo, WhatIf, command,
 };
-use xsan_api::{RemoveNodeQuery, WhatIf};
 use xsan_env::os;
 
 /// How long `node maintenance` waits for the next journal to leave the node.

@@ -1,12 +1,13 @@
 //! Describes the fault tolerance of new pools and volumes.
 
 use super::{Failure, Output, output};
-use serde::Serialize;
-use xsan_api::SchemesQuery;
+use serde_json::json;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::unusable_capacity;
-use xsan_api::{ClusterStatus, FailureDomain, HealthCode, PoolStatus, PoolSummary, SchemeOutlook, VolumeInfo, command};
+use xsan_api::{
+    ClusterStatus, FailureDomain, HealthCode, PoolStatus, PoolSummary, SchemeOutlook, SchemesQuery, VolumeInfo,
+    command, unusable_capacity,
+};
 use xsan_types::format_bytes;
 
 /// Prints what a new pool of each common scheme would offer.
@@ -37,11 +38,6 @@ pub(super) async fn schemes(
 
 /// Prints what a new pool survives.
 pub(super) async fn pool_created(client: &Client, made: &PoolSummary, output: Output) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Answer<'a> {
-        name: &'a str,
-        warnings: &'a [String],
-    }
     let (status, name) = (client.status().await?, &made.name);
     let pool = status.pool(name)?;
     let (domain, limit) = (pool.failure_domain, limit(&status, pool));
@@ -56,7 +52,7 @@ pub(super) async fn pool_created(client: &Client, made: &PoolSummary, output: Ou
     let class = pool.class.as_ref().map(|_| format!(" on {}", pool.classes_in_text())).unwrap_or_default();
     let zones = pool.zones_in_text().map(|zones| format!(" with {zones}")).unwrap_or_default();
     let text = format!("pool {name} created: {}{class}{zones}{survives}{lines}", pool.scheme);
-    output::done(output, &Answer { name, warnings: &warnings }, &text);
+    output::done(output, &json!({ "name": name, "warnings": warnings }), &text);
     Ok(())
 }
 
@@ -81,10 +77,10 @@ pub(super) async fn warn_of_default_pool(client: &Client, volume: &VolumeInfo) -
     let pools = client.list_pools().await?;
     if let Some(other) = pools.iter().find(|pool| pool.encrypt && !volume.encryption.is_on()) {
         let (name, pool, other) = (&volume.name, &volume.pool, &other.name);
-        output::remark(&format!(
-            "warning: volume {name} is not encrypted, because the default pool is {pool}; to change that, run `{}`",
+        output::warning!(
+            "volume {name} is not encrypted, because the default pool is {pool}; to change that, run `{}`",
             command!("volume set {} --pool {}", name, other)
-        ));
+        );
     }
     Ok(())
 }

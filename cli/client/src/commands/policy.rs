@@ -90,11 +90,11 @@ impl TermArgs {
     async fn terms(self, client: &Client) -> Result<PolicyTerms, Failure> {
         let terms = PolicyTerms::from(&self.settings.0);
         let copies = self.replicas.map(Scheme::replica).transpose();
-        let scheme = copies.map_err(|error| Failure::Usage(error.to_string(), None))?.or(self.ec);
+        let scheme = copies.map_err(|error| Failure::usage(error.to_string(), ""))?.or(self.ec);
         let pool = match (scheme, self.failure_domain, self.class.map(|class| class.to_ascii_lowercase())) {
             (Some(scheme), domain, class) => Some(pool_with(client, scheme, domain, class).await?),
             (None, Some(_), _) => {
-                return Err(Failure::Usage("--failure-domain requires --ec K+M or --replicas N".into(), None));
+                return Err(Failure::usage("--failure-domain requires --ec K+M or --replicas N", ""));
             }
             (None, None, Some(class)) => Some(pool_of_class(client, &class).await?),
             (None, None, None) => terms.pool.clone(),
@@ -116,7 +116,7 @@ async fn pool_of_class(client: &Client, class: &str) -> Result<String, Failure> 
         [] => (format!("no pool has the class {class}"), "add --ec K+M or --replicas N to create one"),
         pools => (format!("several pools have the class {class}: {}", pools.join(", ")), "select one with --pool"),
     };
-    Err(Failure::Usage(text, Some(advice.into())))
+    Err(Failure::usage(text, advice))
 }
 
 /// The pool with this redundancy and class; it is made if there is none.
@@ -145,14 +145,13 @@ pub async fn run(client: &Client, command: PolicyCommand, output: Output) -> Res
         PolicyCommand::Create { name, terms } => {
             let request = CreatePolicy { name: name.clone(), terms: terms.terms(client).await? };
             let made = client.create_policy(&request).await?;
-            output::done(output, &made, &format!("policy {name}: {}", in_text(&made.terms)));
+            output::done(output, &made, &format!("policy {name}: {}", made.terms));
         }
         PolicyCommand::Set { name, terms, allow_less_redundancy } => {
             let request = ChangePolicy { terms: terms.terms(client).await?, allow_less_redundancy };
             client.change_policy(&name, &request).await?;
             let now = client.policy(&name).await?;
-            let reported =
-                format!("policy {name}: {}; used by {}", in_text(&now.terms), counted(now.volumes.len(), "volume"));
+            let reported = format!("policy {name}: {}; used by {}", now.terms, counted(now.volumes.len(), "volume"));
             output::done(output, &now, &reported);
         }
         PolicyCommand::List => {
@@ -170,21 +169,6 @@ pub async fn run(client: &Client, command: PolicyCommand, output: Output) -> Res
         PolicyCommand::Reservable(args) => reservable::run(client, args, output).await?,
     }
     Ok(())
-}
-
-fn in_text(terms: &PolicyTerms) -> String {
-    let reserved = terms.min_iops.map(|least| format!("{least} IOPS reserved per volume"));
-    let space = terms.space_reservation_percent.map(|percent| format!("{percent} % of each volume's size reserved"));
-    let iops = terms.max_iops.map(|most| format!("at most {most} IOPS"));
-    let bytes = terms.max_bandwidth.map(|most| format!("at most {}/s", format_bytes(most)));
-    let burst = terms.burst_seconds.map(|time| format!("burst allowance of {}", output::duration(time)));
-    let pool = terms.pool.as_ref().map(|pool| format!("in pool {pool}"));
-    let ack = terms.ack.as_ref().map(|ack| format!("writes are acknowledged when they are {ack}"));
-    let compress = (terms.compress == Some(true)).then(|| "new data is compressed".to_owned());
-    let encrypt = (terms.encrypt == Some(true)).then(|| "volumes are encrypted".to_owned());
-    let reported: Vec<String> =
-        [pool, compress, encrypt, space, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
-    if reported.is_empty() { "no settings".to_owned() } else { reported.join(", ") }
 }
 
 const COLUMNS: &[Column<PolicyInfo>] = &[
@@ -205,7 +189,7 @@ const COLUMNS: &[Column<PolicyInfo>] = &[
 fn show(policy: &PolicyInfo) {
     let names = |names: &[String]| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     line!("policy      {}", policy.name);
-    line!("settings    {}", in_text(&policy.terms));
+    line!("settings    {}", policy.terms);
     line!("pools       {}", names(&policy.pools));
     line!("volumes     {}", names(&policy.volumes));
 }

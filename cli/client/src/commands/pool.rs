@@ -156,8 +156,8 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
         PoolCommand::Create(args) => {
             let scheme = match (args.ec, args.replicas) {
                 (Some(scheme), _) => scheme,
-                (None, Some(n)) => Scheme::replica(n).map_err(|error| Failure::Usage(error.to_string(), None))?,
-                (None, None) => return Err(Failure::Usage("specify --ec K+M or --replicas N".into(), None)),
+                (None, Some(n)) => Scheme::replica(n).map_err(|error| Failure::usage(error.to_string(), ""))?,
+                (None, None) => return Err(Failure::usage("specify --ec K+M or --replicas N", "")),
             };
             let CreatePoolArgs { class, journal_class, on_full, unprotected_writes, encrypt, rebuild_reserve, .. } =
                 args;

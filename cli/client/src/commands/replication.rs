@@ -230,9 +230,7 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
             let request = CreateReplication { name: group.name, peer: to, settings: settings.into() };
             let group = client.create_group(&request).await?;
             for disk in &group.skipped_disks {
-                output::remark(&format!(
-                    "warning: disk {disk} is not a volume of this cluster, so it is not replicated"
-                ));
+                output::warning!("disk {disk} is not a volume of this cluster, so it is not replicated");
             }
             let ReplicationInfo { name, peer, volumes, .. } = &group;
             let (volumes, show) = (volumes.join(", "), command!("replication show {}", name));

@@ -101,12 +101,12 @@ pub(super) async fn named(client: &Client, text: &str) -> Result<Option<(String,
     };
     let Some(place) = found.place else {
         let message = format!("a tenant cannot open repository {text} directly");
-        return Err(Failure::Usage(message, Some("use `xsan job backup` and `xsan job restore`".to_owned())));
+        return Err(Failure::usage(message, "use `xsan job backup` and `xsan job restore`"));
     };
     let has_files = std::fs::read_dir(text).is_ok_and(|mut entries| entries.next().is_some());
     if has_files && std::fs::canonicalize(text).ok() != std::fs::canonicalize(&place).ok() {
         let message = format!("{text} is both a directory here and the name of the repository at {place}");
-        return Err(Failure::Usage(message, Some(format!("specify ./{text} or {place}"))));
+        return Err(Failure::usage(message, &format!("specify ./{text} or {place}")));
     }
     Ok(Some((place, found.key_file)))
 }

@@ -4,10 +4,9 @@ use crate::arguments::{name, name_or_snapshot};
 use crate::output::{Column, text};
 use crate::{Failure, Output, output, refused};
 use clap::Subcommand;
-use xsan_api::WaitQuery;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{CreateBackup, JobInfo, JobKind, JobState, RestoreBackup, command};
+use xsan_api::{CreateBackup, JobInfo, JobKind, JobState, RestoreBackup, WaitQuery, command};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]

@@ -4,16 +4,16 @@
 //! it after a kill.
 
 use super::arguments::{count, name};
-use super::image::{Disk, of_volume, open, too_little_room, unless_interrupted};
+use super::image::{Disk, free_space_below, of_volume, open, unless_interrupted};
 use super::{Failure, Output, output, refused, warnings};
 use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{
-    BENCHMARK, BENCHMARK_SETUP, CreatePolicy, CreateSnapshot, CreateVolume, DeleteVolume, MEASURED_DEPTH, MarkComplete,
+    BENCHMARK, BENCHMARK_SETUP, CreatePolicy, CreateSnapshot, CreateVolume, MEASURED_DEPTH, MarkComplete,
     MarkIncomplete, PolicyTerms, Reservable, SetReservable, TOKEN_SEPARATOR, VolumeInfo,
 };
-use xsan_bench_client::remove_leftovers;
+use xsan_bench_client::{delete_measurement, remove_leftovers};
 use xsan_env::os;
 use xsan_gateway::client::{ClientError, Request};
 use xsan_gateway::nbd::proto::command;
@@ -75,10 +75,9 @@ async fn measure(client: &Client, pool: Option<String>) -> Result<u64, Failure> 
     let name = format!("measured-{:08x}", token as u32);
     let work = async { measure_on(client, &create(client, &name, pool, token).await?, token).await };
     let measured = unless_interrupted(work).await;
-    if env.timeout(REMOVED_WITHIN, remove(client, &name)).await.is_none_or(|removed| removed.is_err()) {
-        output::remark(&format!(
-            "warning: could not remove the temporary volume and policy {name}; delete them if they still exist"
-        ));
+    if env.timeout(REMOVED_WITHIN, delete_measurement(client, &name, true)).await.is_none_or(|removed| removed.is_err())
+    {
+        output::warning!("could not remove the temporary volume and policy {name}; delete them if they still exist");
     }
     let (writes, reads) = measured?;
     output::remark(&format!("measured {writes} write IOPS and {reads} read IOPS (4 KiB)"));
@@ -96,23 +95,10 @@ async fn create(client: &Client, name: &str, pool: Option<String>, token: u64) -
     Ok(client.volume(name).await?)
 }
 
-/// Removes the volume and the policy, if they exist.
-async fn remove(client: &Client, name: &str) -> Result<(), Failure> {
-    let Some(policy) = client.list_policies().await?.into_iter().find(|policy| policy.name == name) else {
-        return Ok(());
-    };
-    if !policy.volumes.is_empty() {
-        let request = DeleteVolume { force: true, with_snapshots: true, now: true };
-        client.delete_volume(name, &request).await?;
-    }
-    client.delete_policy(name).await?;
-    Ok(())
-}
-
 /// Returns the write and the read IOPS.
 async fn measure_on(client: &Client, volume: &VolumeInfo, token: u64) -> Result<(u64, u64), Failure> {
     let (name, pool) = (&volume.name, &volume.pool);
-    if let Some(free) = too_little_room(client, volume, NEEDED_BYTES).await {
+    if let Some(free) = free_space_below(client, volume, NEEDED_BYTES).await {
         let (free, needed) = (format_bytes(free), format_bytes(NEEDED_BYTES));
         let next = "free some space, or set the total manually with `xsan policy reservable NUMBER`";
         let text = format!("pool {pool} has {free} free, but the measurement needs {needed}");

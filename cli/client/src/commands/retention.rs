@@ -35,18 +35,18 @@ pub(super) fn warn_of_change(
             0 => "--keep-all".to_owned(),
             _ => format!("--every {every} --keep {keep} --daily {daily} --weekly {weekly}"),
         };
-        output::remark(&format!(
-            "warning: from its next run on, the schedule deletes {items} that it would have kept ({reductions}); to undo this, \
+        output::warning!(
+            "from its next run on, the schedule deletes {items} that it would have kept ({reductions}); to undo this, \
              run `{command} {options}`"
-        ));
+        );
     }
     // Another item is then the last of its day or week.
     if old_zone != new_zone && (daily > 0 || weekly > 0) {
-        output::remark(&format!(
-            "warning: days and weeks now end at another time, so the next run may delete some daily and weekly {items}; to \
+        output::warning!(
+            "days and weeks now end at another time, so the next run may delete some daily and weekly {items}; to \
              undo this, run `{command} --time-zone {}`",
             old_zone.unwrap_or("UTC")
-        ));
+        );
     }
 }
 

@@ -49,7 +49,7 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
     let source_size = damaged.size;
     if size.is_some_and(|size| size < source_size) {
         let text = format!("--size is smaller than volume {source} ({})", format_bytes(source_size));
-        return Err(Failure::Usage(text, Some("omit --size, or specify a larger size".into())));
+        return Err(Failure::usage(text, "omit --size, or specify a larger size"));
     }
     let status = client.status().await?;
     if status.volume(&new).is_ok() {
@@ -88,11 +88,11 @@ fn warn_of_offline_disks(status: &ClusterStatus) {
     };
     let nodes: Vec<&str> = status.nodes.iter().filter(is_awaited).map(|node| node.name.as_str()).collect();
     if !nodes.is_empty() {
-        output::remark(&format!(
-            "warning: disks of {} are offline, and the salvage waits if it needs their shards; bring them back, or follow \
+        output::warning!(
+            "disks of {} are offline, and the salvage waits if it needs their shards; bring them back, or follow \
              `xsan health` to give up those that are destroyed",
             nodes.join(", ")
-        ));
+        );
     }
 }
 

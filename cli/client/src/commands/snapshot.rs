@@ -136,8 +136,8 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
                 (None, name) => (volume, name),
                 (Some((volume, name)), None) => (volume.to_owned(), Some(name.to_owned())),
                 (Some(_), Some(_)) => {
-                    let advice = "use either VOLUME@NAME or --name".to_owned();
-                    return Err(Failure::Usage("the snapshot is named twice".into(), Some(advice)));
+                    let advice = "use either VOLUME@NAME or --name";
+                    return Err(Failure::usage("the snapshot is named twice", advice));
                 }
             };
             let volumes: Vec<String> = std::iter::once(volume).chain(others).collect();
@@ -205,11 +205,8 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
 async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, output: Output) -> Result<(), Failure> {
     let before = client.volume(volume).await?;
     let Some(new) = change.applied_to(before.schedule).filter(|new| new.every_seconds > 0) else {
-        let advice = "specify one, for example --every 1h".to_owned();
-        return Err(Failure::Usage(
-            format!("the snapshot schedule of volume {volume} needs an interval"),
-            Some(advice),
-        ));
+        let advice = "specify one, for example --every 1h";
+        return Err(Failure::usage(format!("the snapshot schedule of volume {volume} needs an interval"), advice));
     };
     let request = ChangeSchedule::to(new, change.time_zone);
     let done = client.set_snapshot_schedule(volume, &request).await?;

@@ -54,7 +54,7 @@ pub struct SetArgs {
 /// A path as the daemon needs it.
 pub(super) fn absolute(path: &Path) -> Result<String, Failure> {
     let absolute = std::path::absolute(path).ok().and_then(|path| path.into_os_string().into_string().ok());
-    absolute.ok_or_else(|| Failure::Usage(format!("{} is not a valid UTF-8 path", path.display()), None))
+    absolute.ok_or_else(|| Failure::usage(format!("{} is not a valid UTF-8 path", path.display()), ""))
 }
 
 /// The argument of an import, if it is an NBD URI.
@@ -72,8 +72,8 @@ pub(super) fn image_location(
         return Ok(SourceLocation::Nbd { uri: uri.to_owned() });
     }
     if image == Path::new("-") {
-        let advice = "save it to a file, or import it without --instant".to_owned();
-        return Err(Failure::Usage("standard input cannot be used in place".into(), Some(advice)));
+        let advice = "save it to a file, or import it without --instant";
+        return Err(Failure::usage("standard input cannot be used in place", advice));
     }
     let format = format.and_then(|it| it.to_possible_value()).map(|it| it.get_name().to_owned());
     Ok(SourceLocation::Image { path: absolute(image)?, format, trusted, ignore_snapshots })
@@ -83,12 +83,11 @@ pub(super) fn image_location(
 pub(super) async fn create(client: &Client, request: &CreateImport) -> Result<VolumeInfo, Failure> {
     let job = client.import_volume(request).await?;
     let volume = warnings::find_and_warn(client, &request.name).await?;
-    let free = client.status().await.ok().and_then(|status| status.pool(&volume.pool).ok()?.room.free_bytes);
-    if let Some(free) = free.filter(|free| *free < volume.size) {
+    if let Some(free) = super::image::free_space_below(client, &volume, volume.size).await {
         let (size, free, pool) = (format_bytes(volume.size), format_bytes(free), &volume.pool);
-        output::remark(&format!(
-            "warning: the source has up to {size} of data, but pool {pool} has only {free} free; the copy pauses at 5 % free"
-        ));
+        output::warning!(
+            "the source has up to {size} of data, but pool {pool} has only {free} free; the copy pauses at 5 % free"
+        );
     }
     output::remark(&format!(
         "note: until `{}` returns, volume {} needs its source unchanged, and cannot be snapshotted or backed up",
@@ -107,14 +106,6 @@ pub(super) async fn undo(client: &Client, VolumeInfo { name, .. }: &VolumeInfo) 
     }
 }
 
-/// Creates a volume with a source, and prints it.
-pub(super) async fn create_and_show(client: &Client, request: &CreateImport, output: Output) -> Result<(), Failure> {
-    let volume = create(client, request).await?;
-    let text = format!("volume {} is ready, and is being copied from {}: {}", volume.name, request.source, volume.uri);
-    output::done(output, &volume, &text);
-    Ok(())
-}
-
 pub(super) async fn run(client: &Client, command: SourceCommand, output: Output) -> Result<(), Failure> {
     match command {
         SourceCommand::Set(SetArgs { name, image, format, trusted, ignore_snapshots, from, key_file }) => {
@@ -130,8 +121,8 @@ pub(super) async fn run(client: &Client, command: SourceCommand, output: Output)
             let is_sampled = !matches!(source, SourceLocation::Backup { .. });
             let done = client.move_source(&name, &MoveSource { source }).await?;
             if is_sampled {
-                output::remark(
-                    "warning: only its size and some samples were compared; any other difference gets into the volume",
+                output::warning!(
+                    "only its size and some samples were compared; any other difference gets into the volume"
                 );
             }
             output::done(output, &done, &format!("volume {name} now reads its source at the new location"));

@@ -2,9 +2,8 @@
 
 use super::audit::EventFilter;
 use super::{Failure, Output, output, stale};
-use xsan_api::Event;
 use xsan_api::client::Client;
-use xsan_api::{EventsQuery, WhatIf};
+use xsan_api::{Event, EventsQuery, WhatIf};
 
 pub async fn status(client: &Client, output: Output) -> Result<(), Failure> {
     let status = client.status().await?;

@@ -104,27 +104,25 @@ pub(super) async fn set(
         return Ok("cold tier removed".to_owned());
     };
     if tier.cold_after_seconds == 0 {
-        warn_of_room(client, tier).await?;
+        warn_if_short_of_space(client, tier).await?;
         return Ok(format!(
             "recalling all data from {}; keep the bucket until `xsan tier status` reports that the tier is no longer needed",
             tier.place
         ));
     }
-    output::remark(&format!(
-        "warning: {} will hold the only copy of cold data; if the bucket is lost or expires old objects, that data is lost",
+    output::warning!(
+        "{} will hold the only copy of cold data; if the bucket is lost or expires old objects, that data is lost",
         tier.place
-    ));
+    );
     Ok(format!("data not accessed for {} moves to {}", output::duration(tier.cold_after_seconds.into()), tier.place))
 }
 
 /// What does not fit stays there.
-async fn warn_of_room(client: &Client, tier: &TierInfo) -> Result<(), Failure> {
+async fn warn_if_short_of_space(client: &Client, tier: &TierInfo) -> Result<(), Failure> {
     let free = client.status().await?.pool(&tier.pool).ok().and_then(|pool| pool.room.free_bytes);
     if let Some(free) = free.filter(|free| *free < tier.recall_bytes()) {
         let (needed, free) = (format_bytes(tier.recall_bytes()), format_bytes(free));
-        output::remark(&format!(
-            "warning: the recall needs up to {needed}, but only {free} is free; the rest waits for free space"
-        ));
+        output::warning!("the recall needs up to {needed}, but only {free} is free; the rest waits for free space");
     }
     Ok(())
 }

@@ -8,7 +8,6 @@ use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{ApiTokenInfo, CreateApiToken, Role};
 
-/// The subcommands of `xsan api-token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
     /// Create a token and print it.
@@ -55,7 +54,6 @@ fn token_name(text: &str) -> Result<String, String> {
     name(xsan_api::api_token_name(text).unwrap_or(text))
 }
 
-/// Runs a subcommand.
 pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Result<(), Failure> {
     match command {
         TokenCommand::Create { name, role, seconds, tenant } => {

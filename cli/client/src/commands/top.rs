@@ -85,10 +85,7 @@ pub async fn run(client: &Client, args: TopArgs, output: Output) -> Result<(), F
         });
         let silent: Vec<&str> = nodes.iter().filter(|node| !node.answers).map(|node| node.name.as_str()).collect();
         if !silent.is_empty() {
-            output::remark(&format!(
-                "warning: no response from {}; the volumes served there are not shown",
-                silent.join(", ")
-            ));
+            output::warning!("no response from {}; the volumes served there are not shown", silent.join(", "));
         }
         if !is_live {
             return Ok(());

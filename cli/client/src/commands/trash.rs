@@ -2,10 +2,9 @@
 
 use super::{Failure, Output, consent, output, warnings};
 use crate::output::{Column, number, or_dash, text};
-use xsan_api::TrashQuery;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, TrashedVolume, command};
+use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, TrashQuery, TrashedVolume, command};
 use xsan_types::format_bytes;
 
 /// `xsan volume delete`.
@@ -69,7 +68,7 @@ async fn size_of(client: &Client, name: &str, now: bool) -> Result<u64, Failure>
                 command!("volume restore {} --as NEW", name),
                 command!("volume delete {}", name)
             );
-            Err(Failure::Usage(text, Some(next)))
+            Err(Failure::usage(text, &next))
         }
         (Err(_), Some(trashed)) => Ok(trashed.size),
         (volume, None) => Ok(volume?.size),
@@ -89,7 +88,7 @@ pub(super) async fn restore(
     });
     output::done(output, &restored, &format!("volume {} restored{address}", restored.name));
     if let Some(warning) = &restored.warning {
-        output::remark(&format!("warning: {warning}\n  see `xsan health` before you use the volume"));
+        output::warning!("{warning}\n  see `xsan health` before you use the volume");
     }
     warnings::warn_if_overbooked(client).await;
     Ok(())

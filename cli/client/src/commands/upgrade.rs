@@ -27,10 +27,6 @@ pub enum UpgradeCommand {
     },
 }
 
-/// Runs a subcommand.
-///
-/// # Errors
-/// A request fails, or is not confirmed.
 pub async fn run(client: &Client, command: Option<UpgradeCommand>, format: Output) -> Result<(), Failure> {
     let status: UpgradeStatus = match command.unwrap_or(UpgradeCommand::Status) {
         UpgradeCommand::Status => client.upgrade_status().await?,

@@ -380,7 +380,11 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         VolumeCommand::Export(args) => image::export(client, args, output).await?,
         VolumeCommand::Find { labels } => labels::find(client, &labels, output).await?,
         VolumeCommand::Label(args) => labels::change(client, args, output).await?,
-        VolumeCommand::List(filter) => labels::list(client, filter, output).await?,
+        VolumeCommand::List(filter) => {
+            let mut volumes = client.volumes().await?;
+            volumes.retain(|volume| filter.matches(&volume.labels));
+            output::show(output, &volumes, || output::volumes(&volumes));
+        }
         VolumeCommand::Stat { name } => {
             let volume = client.volume(&name).await?;
             output::show(output, &volume, || {
@@ -570,5 +574,5 @@ async fn release(client: &Client, name: &str, id: Option<String>, output: Output
 
 /// The size in bytes that a resize of volume `name` asks for.
 pub(super) async fn resolve_size(client: &Client, name: &str, size: NewSize) -> Result<u64, Failure> {
-    size.applied_to(client.volume(name).await?.size).map_err(|message| Failure::Usage(message, None))
+    size.applied_to(client.volume(name).await?.size).map_err(|message| Failure::usage(message, ""))
 }

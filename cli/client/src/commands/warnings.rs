@@ -9,7 +9,7 @@ use xsan_types::format_bytes;
 pub async fn warn_of(client: &Client, code: xsan_api::HealthCode, subject: &str) {
     let problems = client.status().await.map(|status| status.problems).unwrap_or_default();
     for problem in problems.iter().filter(|problem| problem.code == code && problem.subject == subject) {
-        output::remark(&format!("warning: {}\n  {}", problem.message, problem.advice));
+        output::warning!("{}\n  {}", problem.message, problem.advice);
     }
 }
 
@@ -19,7 +19,7 @@ pub(super) async fn warn_if_overbooked(client: &Client) {
         && reserved_iops > iops
     {
         let text = format!("{reserved_iops} IOPS are reserved, but only {iops} are reservable");
-        output::remark(&format!("warning: {text}; lower the reservations (see `xsan policy list`)"));
+        output::warning!("{text}; lower the reservations (see `xsan policy list`)");
     }
 }
 
@@ -32,9 +32,7 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
             true => "it can be filled only with compressible data",
             false => "it cannot be filled completely",
         };
-        output::remark(&format!(
-            "warning: volume {name} ({size}) is larger than the usable capacity of pool {pool} ({usable}); {fit}"
-        ));
+        output::warning!("volume {name} ({size}) is larger than the usable capacity of pool {pool} ({usable}); {fit}");
     }
     Ok(volume)
 }

@@ -89,17 +89,13 @@ impl DeviceReport {
     pub(super) fn print(&self) {
         for copy in &self.copies {
             match (&copy.superblock, &copy.fault) {
-                (Some(block), _) => line!(
-                    "superblock @{}: device {} of node {} in cluster {}, {} bytes, sector {}, log half {} of {} bytes, epoch {}",
-                    copy.offset,
-                    block.device,
-                    block.node,
-                    block.cluster,
-                    block.bytes,
-                    block.sector,
-                    block.active_half,
-                    block.log_half_bytes,
-                    block.log_epoch
+                (
+                    Some(Superblock { device, node, cluster, bytes, sector, active_half, log_half_bytes, log_epoch }),
+                    _,
+                ) => line!(
+                    "superblock @{}: device {device} of node {node} in cluster {cluster}, {bytes} bytes, sector {sector}, log half \
+                     {active_half} of {log_half_bytes} bytes, epoch {log_epoch}",
+                    copy.offset
                 ),
                 (None, fault) => line!("superblock @{}: {}", copy.offset, fault.as_deref().unwrap_or("unreadable")),
             }
@@ -117,12 +113,13 @@ impl DeviceReport {
     }
 }
 
+fn words(items: impl IntoIterator<Item: ToString>) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(" ")
+}
+
 /// A record in one line.
 fn describe(record: &LogRecord) -> String {
-    let places = |extents: &[Extent]| {
-        let places = extents.iter().map(|extent| format!("@{}+{}", extent.offset, extent.bytes));
-        places.collect::<Vec<_>>().join(" ")
-    };
+    let places = |extents: &[Extent]| words(extents.iter().map(|it| format!("@{}+{}", it.offset, it.bytes)));
     match record {
         LogRecord::MemberCreated { volume, set, manifest, .. } => {
             format!("member of {volume} set {set} created, {} names in its manifest", manifest.len())
@@ -140,14 +137,8 @@ fn describe(record: &LogRecord) -> String {
         LogRecord::ShardPut { shard, entry } => {
             format!("shard {shard} put, {} bytes: {}", entry.bytes, places(&entry.extents))
         }
-        LogRecord::SegmentsFreed { segments } => {
-            let names: Vec<String> = segments.iter().map(ToString::to_string).collect();
-            format!("segments freed: {}", names.join(" "))
-        }
-        LogRecord::ShardsFreed { shards } => {
-            let names: Vec<String> = shards.iter().map(ToString::to_string).collect();
-            format!("shards freed: {}", names.join(" "))
-        }
+        LogRecord::SegmentsFreed { segments } => format!("segments freed: {}", words(segments)),
+        LogRecord::ShardsFreed { shards } => format!("shards freed: {}", words(shards)),
         LogRecord::VolumeFreed { volume } => format!("{volume} freed"),
         LogRecord::OpenShardGrew { shard, extents, .. } => format!("open shard {shard} grew: {}", places(extents)),
         LogRecord::OpenShardFreed { shard } => format!("open shard {shard} freed"),

@@ -66,7 +66,7 @@ impl Image {
     pub(super) fn superblock_or_refuse(&self) -> Result<Superblock, Failure> {
         self.superblock().ok_or_else(|| {
             let next = format!("for details, run `{}`", command!("debug device {}", self.path.display()));
-            Failure::Usage(format!("{} has no readable superblock", self.path.display()), Some(next))
+            Failure::usage(format!("{} has no readable superblock", self.path.display()), &next)
         })
     }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 use std::io;
 use std::path::Path;
 use xsan_env::Env;
-use xsan_node::format::Extent;
+use xsan_node::format::{Extent, ShardEntry};
 use xsan_node::{FjallIndex, ShardIndex};
 use xsan_types::{ShardId, VolumeId};
 
@@ -49,14 +49,14 @@ fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
 pub(super) async fn index_report(env: &Env, dir: &Path, volume: Option<VolumeId>) -> Result<IndexReport, Failure> {
     if !dir.join("keyspaces").is_dir() {
         let next = "with `xsan dev`, the index of node n1 is DIR/n1/index".to_owned();
-        return Err(Failure::Usage(format!("{} is not a shard index", dir.display()), Some(next)));
+        return Err(Failure::usage(format!("{} is not a shard index", dir.display()), &next));
     }
     let temporary = tempfile::tempdir().map_err(Failure::io("cannot create a temporary directory"))?;
     let copy = temporary.path().join("index");
     copy_all(dir, &copy).map_err(|error| unreadable(dir, &error))?;
     let index = FjallIndex::open(env, copy).await.map_err(|error| {
         let next = "the node rebuilds a damaged index from the device when it restarts".to_owned();
-        Failure::Usage(format!("{}: {error}", dir.display()), Some(next))
+        Failure::usage(format!("{}: {error}", dir.display()), &next)
     })?;
     let mut report = IndexReport { whole: !index.is_new(), shards: Vec::new(), fault: None };
     let mut after = None;
@@ -65,19 +65,11 @@ pub(super) async fn index_report(env: &Env, dir: &Path, volume: Option<VolumeId>
             Some(volume) => index.volume_page(volume, after, PAGE),
             None => index.page(after, PAGE),
         };
-        match page {
-            Ok(page) => {
-                let Some((last, _)) = page.last() else { return Ok(report) };
-                after = Some(*last);
-                report.shards.extend(page.into_iter().map(|(shard, entry)| {
-                    let (bytes, allocation, extents) = (entry.bytes, entry.allocation, entry.extents);
-                    IndexedShard { shard, bytes, allocation, extents }
-                }));
-            }
-            Err(error) => {
-                report.fault = Some(error.to_string());
-                return Ok(report);
-            }
+        let page = page.inspect_err(|error| report.fault = Some(error.to_string())).unwrap_or_default();
+        let Some((last, _)) = page.last() else { return Ok(report) };
+        after = Some(*last);
+        for (shard, ShardEntry { bytes, allocation, extents, .. }) in page {
+            report.shards.push(IndexedShard { shard, bytes, allocation, extents });
         }
     }
 }

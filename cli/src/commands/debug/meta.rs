@@ -2,9 +2,10 @@
 
 use super::output::line;
 use super::{Failure, Output, output, unreadable};
-use raft_meta::inspect::{LogReport, SnapshotReport, inspect_log, inspect_snapshot};
+use raft_meta::inspect::{inspect_log, inspect_snapshot};
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
-use raft_meta::raft::inspect::{GroupLogReport, GroupSnapshotReport, inspect_group_log, inspect_group_snapshot};
+use raft_meta::raft::inspect::{inspect_group_log, inspect_group_snapshot};
+use raft_meta::{LOG_FILE, SNAPSHOT_FILE};
 use serde::Serialize;
 use std::fmt::Display;
 use std::io;
@@ -21,42 +22,32 @@ struct MetaReport<L, S> {
 }
 
 pub(super) fn meta(dir: &Path, output: Output) -> Result<(), Failure> {
-    let (log, snapshot) = (read(dir, RAFT_LOG_FILE)?, read(dir, RAFT_SNAPSHOT_FILE)?);
-    if log.is_some() || snapshot.is_some() {
-        let report: MetaReport<GroupLogReport, GroupSnapshotReport> = MetaReport {
-            log: log.as_deref().map(inspect_group_log),
-            snapshot: snapshot.as_deref().map(inspect_group_snapshot),
-        };
-        show(output, &report);
-        return Ok(());
-    }
-    // What releases before groups wrote.
-    let (log, snapshot) = (read(dir, raft_meta::LOG_FILE)?, read(dir, raft_meta::SNAPSHOT_FILE)?);
-    if log.is_none() && snapshot.is_none() {
-        return Err(unreadable(&dir.join(RAFT_LOG_FILE), &io::ErrorKind::NotFound.into()));
-    }
-    let report: MetaReport<LogReport, SnapshotReport> =
-        MetaReport { log: log.as_deref().map(inspect_log), snapshot: snapshot.as_deref().map(inspect_snapshot) };
-    show(output, &report);
-    Ok(())
+    // Releases before metadata groups wrote the second pair of files.
+    let is_shown = show(
+        output,
+        read(dir, RAFT_LOG_FILE, inspect_group_log)?,
+        read(dir, RAFT_SNAPSHOT_FILE, inspect_group_snapshot)?,
+    ) || show(output, read(dir, LOG_FILE, inspect_log)?, read(dir, SNAPSHOT_FILE, inspect_snapshot)?);
+    is_shown.ok_or_else(|| unreadable(&dir.join(RAFT_LOG_FILE), &io::ErrorKind::NotFound.into()))
 }
 
-fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, Failure> {
+fn read<T>(dir: &Path, name: &str, inspect: fn(&[u8]) -> T) -> Result<Option<T>, Failure> {
     let path = dir.join(name);
     match xsan_env::input::read(&path, FILE_BYTES_MAX) {
-        Ok(bytes) => Ok(Some(bytes)),
+        Ok(bytes) => Ok(Some(inspect(&bytes))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(unreadable(&path, &error)),
     }
 }
 
-fn show<L: Display + Serialize, S: Display + Serialize>(output: Output, report: &MetaReport<L, S>) {
-    output::show(output, report, || {
-        if let Some(snapshot) = &report.snapshot {
-            line!("{snapshot}");
-        }
-        if let Some(log) = &report.log {
-            line!("{log}");
-        }
-    });
+/// Returns `false` if neither file exists.
+fn show(output: Output, log: Option<impl Display + Serialize>, snapshot: Option<impl Display + Serialize>) -> bool {
+    let (exists, report) = (log.is_some() || snapshot.is_some(), MetaReport { log, snapshot });
+    if exists {
+        output::show(output, &report, || {
+            report.snapshot.iter().for_each(|snapshot| line!("{snapshot}"));
+            report.log.iter().for_each(|log| line!("{log}"));
+        });
+    }
+    exists
 }

@@ -30,15 +30,37 @@ pub(super) enum DebugCommand {
         path: PathBuf,
     },
     /// Scan a device for shard headers. The list can include deleted shards.
-    Shard(ShardArgs),
+    Shard {
+        /// Block device or device file.
+        path: PathBuf,
+        #[command(flatten)]
+        only: Only,
+        /// Read every shard and verify its BLAKE3 hash.
+        #[arg(long)]
+        verify: bool,
+    },
     /// Show the shard locations of segments, and the records of open journal replicas.
-    Segment(SegmentArgs),
+    Segment {
+        /// Block devices or device files.
+        #[arg(required = true)]
+        paths: Vec<PathBuf>,
+        #[command(flatten)]
+        only: Only,
+        /// Show only segments with this number.
+        #[arg(long)]
+        number: Option<u64>,
+    },
     /// List the entries of a device's shard index.
     ///
     /// The command reads a copy of the index, which it creates in the temporary directory.
     #[command(after_help = "Example:
   xsan debug index /var/tmp/xsan/n1/index")]
-    Index(IndexArgs),
+    Index {
+        /// Directory of the shard index.
+        dir: PathBuf,
+        #[command(flatten)]
+        only: Only,
+    },
     /// Show the log and snapshot of a metadata replica.
     Meta {
         /// The `meta` directory of a node or of an `xsan dev` cluster.
@@ -47,59 +69,29 @@ pub(super) enum DebugCommand {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ShardArgs {
-    /// Block device or device file.
-    path: PathBuf,
+pub(super) struct Only {
     /// Show only the volume with this numeric ID (see `xsan volume stat`).
-    #[arg(long, value_name = "ID")]
-    volume: Option<u64>,
-    /// Read every shard and verify its BLAKE3 hash.
-    #[arg(long)]
-    verify: bool,
+    #[arg(long, value_name = "ID", value_parser = |text: &str| text.parse().map(VolumeId))]
+    volume: Option<VolumeId>,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct IndexArgs {
-    /// Directory of the shard index.
-    dir: PathBuf,
-    /// Show only the volume with this numeric ID (see `xsan volume stat`).
-    #[arg(long, value_name = "ID")]
-    volume: Option<u64>,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct SegmentArgs {
-    /// Block devices or device files.
-    #[arg(required = true)]
-    paths: Vec<PathBuf>,
-    /// Show only the volume with this numeric ID (see `xsan volume stat`).
-    #[arg(long, value_name = "ID")]
-    volume: Option<u64>,
-    /// Show only segments with this number.
-    #[arg(long)]
-    number: Option<u64>,
-}
-
-/// Does one of the commands.
 pub(super) async fn run(command: DebugCommand, output: Output) -> Result<(), Failure> {
     match command {
         DebugCommand::Device { path } => {
             let report = device::device_report(&Image::open(&path)?);
             output::show(output, &report, || report.print());
         }
-        DebugCommand::Shard(args) => {
-            let image = Image::open(&args.path)?;
-            let superblock = image.superblock_or_refuse()?;
-            let shards = shard::scan(&image, &superblock, args.volume.map(VolumeId), args.verify);
+        DebugCommand::Shard { path, only, verify } => {
+            let image = Image::open(&path)?;
+            let shards = shard::scan(&image, &image.superblock_or_refuse()?, only.volume, verify);
             output::show(output, &shards, || shards.iter().for_each(shard::FoundShard::print));
         }
-        DebugCommand::Segment(args) => {
-            let report = segment::segment_report(&args)?;
+        DebugCommand::Segment { paths, only, number } => {
+            let report = segment::segment_report(&paths, only.volume, number)?;
             output::show(output, &report, || report.iter().for_each(segment::SegmentReport::print));
         }
-        DebugCommand::Index(args) => {
-            let env = OsRuntime::current();
-            let report = index::index_report(&env, &args.dir, args.volume.map(VolumeId)).await?;
+        DebugCommand::Index { dir, only } => {
+            let report = index::index_report(&OsRuntime::current(), &dir, only.volume).await?;
             output::show(output, &report, || report.print());
         }
         DebugCommand::Meta { dir } => meta::meta(&dir, output)?,
@@ -108,7 +100,7 @@ pub(super) async fn run(command: DebugCommand, output: Output) -> Result<(), Fai
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
-    Failure::Usage(format!("cannot read {}: {error}", path.display()), None)
+    Failure::usage(format!("cannot read {}: {error}", path.display()), "")
 }
 
 #[cfg(test)]
@@ -138,9 +130,8 @@ mod tests {
     }
 
     /// A device with two frames, the first of which says a shard is put, and that shard.
-    fn device(name: &str) -> PathBuf {
-        let path = std::env::temp_dir().join(format!("xsan-debug-{name}-{}", std::process::id()));
-        let file = File::create(&path).unwrap();
+    fn device() -> tempfile::TempPath {
+        let (file, path) = tempfile::NamedTempFile::new().unwrap().into_parts();
         file.set_len(BYTES).unwrap();
         for offset in SUPERBLOCK_OFFSETS {
             file.write_all_at(&block().encode(), offset).unwrap();
@@ -172,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_device_is_shown_as_far_as_it_can_be_read() {
-        let path = device("device");
+        let path = device();
         assert_eq!(device_report(&open(&path)).frames.len(), 2);
         spoil(&path, SUPERBLOCK_OFFSETS[0]);
         let report = device_report(&open(&path));
@@ -180,17 +171,15 @@ mod tests {
         spoil(&path, block().half_offset(0));
         let report = device_report(&open(&path));
         assert!(report.frames.is_empty() && report.log_ends_because.starts_with("DAMAGE"));
-        std::fs::remove_file(path).unwrap();
     }
 
     #[test]
     fn shards_are_found_by_their_headers_and_damage_is_told() {
-        let path = device("shard");
+        let path = device();
         let look = || scan(&open(&path), &block(), Some(VolumeId(7)), true);
         assert_eq!(look().iter().map(|shard| shard.whole).collect::<Vec<_>>(), [Some(true)]);
         assert!(scan(&open(&path), &block(), Some(VolumeId(8)), false).is_empty());
         spoil(&path, block().area_offset() + 5000);
         assert_eq!(look().iter().map(|shard| shard.whole).collect::<Vec<_>>(), [Some(false)]);
-        std::fs::remove_file(path).unwrap();
     }
 }

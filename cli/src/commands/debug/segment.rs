@@ -1,12 +1,12 @@
 //! Where the shards of segments are, and the records of open replicas.
 
+use super::Failure;
 use super::device::{FoundFrame, read_log};
 use super::image::Image;
 use super::output::line;
 use super::shard::scan;
-use super::{Failure, SegmentArgs};
+use lsm_block::segment::RecordHeader;
 use lsm_block::segment::record::HEADER_BYTES_MAX;
-use lsm_block::segment::{RecordError, RecordHeader};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -51,16 +51,19 @@ pub(super) struct FoundRecord {
     damaged_blocks: usize,
 }
 
-pub(super) fn segment_report(args: &SegmentArgs) -> Result<Vec<SegmentReport>, Failure> {
-    let wanted = |name: &SegmentName| {
-        args.volume.is_none_or(|volume| name.volume.0 == volume) && args.number.is_none_or(|n| name.number == n)
-    };
+pub(super) fn segment_report(
+    paths: &[PathBuf],
+    volume: Option<VolumeId>,
+    number: Option<u64>,
+) -> Result<Vec<SegmentReport>, Failure> {
+    let wanted =
+        |name: &SegmentName| volume.is_none_or(|it| name.volume == it) && number.is_none_or(|it| name.number == it);
     let mut found: BTreeMap<SegmentName, SegmentReport> = BTreeMap::new();
-    for path in &args.paths {
+    for path in paths {
         let image = Image::open(path)?;
         let block = image.superblock_or_refuse()?;
         let empty = |segment| SegmentReport { segment, shards: Vec::new(), replicas: Vec::new() };
-        for shard in scan(&image, &block, args.volume.map(VolumeId), false) {
+        for shard in scan(&image, &block, volume, false) {
             let name = shard.shard.segment;
             if wanted(&name) {
                 let offset = shard.extents.first().map_or(0, |extent| extent.offset);
@@ -108,7 +111,6 @@ pub(super) fn read_replica(image: &Image, set: SetId, name: SegmentName, extents
         };
         let header = match header {
             Ok(header) => header,
-            Err(error @ (RecordError::Absent | RecordError::Version(_))) => break error.to_string(),
             Err(error) => break error.to_string(),
         };
         let record = show_record(image, extents, end, &header);

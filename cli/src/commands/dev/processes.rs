@@ -60,15 +60,16 @@ pub(super) async fn run(mut wanted: DevArgs) -> Result<(), Failure> {
     let dir = std::path::absolute(&wanted.dir).map_err(ClusterError::io("cannot resolve the directory"))?;
     let _lock = lock_directory(&env, &dir).await?;
     if dir.join("meta").exists() {
-        return Err(Failure::Usage(
+        return Err(Failure::usage(
             format!("{} holds a cluster that runs in a single process", dir.display()),
-            Some("omit `--processes`, or choose another directory".into()),
+            "omit `--processes`, or choose another directory",
         ));
     }
     let members = members(&dir);
     let count = match (members, wanted.nodes) {
         (0, asked) => asked.unwrap_or(NODES_DEFAULT),
-        (found, Some(asked)) if asked > found && founded_only(&dir, found) => asked,
+        // Its creation was interrupted: the default pool is created when all nodes are up.
+        (found, Some(asked)) if asked > found && !dir.join("made").exists() => asked,
         (found, Some(asked)) if asked != found => {
             return Err(ClusterError::NodeCount { dir, found, asked }.into());
         }
@@ -122,11 +123,6 @@ fn members(dir: &Path) -> usize {
     (1..=NODES_MAX).take_while(|&number| matches!(Identity::read(&node_dir(dir, number)), Ok(Some(_)))).count()
 }
 
-/// Whether the making of the cluster was cut short: its default pool is made when all nodes are up.
-fn founded_only(dir: &Path, found: usize) -> bool {
-    found > 0 && !dir.join("made").exists()
-}
-
 async fn make(
     env: &Env,
     dir: &Path,
@@ -169,20 +165,12 @@ async fn make(
             None => {
                 let request = CreateToken { seconds: 3600, uses: u32::try_from(count).unwrap_or(64) };
                 let answer = client.create_join_token(&request).await?;
-                answer.token.parse().map_err(|error| Failure::Usage(format!("{error}"), None))?
+                answer.token.parse().map_err(|error| Failure::usage(format!("{error}"), ""))?
             }
         };
-        let peer = Settings::read(&node_dir(dir, 1).join(settings::FILE))?.address;
+        let peers = [Settings::read(&node_dir(dir, 1).join(settings::FILE))?.address];
         for number in members.max(1) + 1..=count {
-            join::join(
-                false,
-                env,
-                &place(number, ports)?,
-                &token,
-                std::slice::from_ref(&peer),
-                join::JoinOptions::default(),
-            )
-            .await?;
+            join::join(false, env, &place(number, ports)?, &token, &peers, join::JoinOptions::default()).await?;
             children.push(spawn(dir, number, wanted.console)?);
         }
     }
@@ -217,20 +205,12 @@ impl DevArgs {
         let metrics = self.metrics_listen.map(|first| SocketAddr::new(first.ip(), port(first.port())));
         settings.metrics_listen = metrics.or(old.metrics_listen);
         settings.workers = self.workers.unwrap_or(old.workers);
-        if let Some(bytes) = self.block_cache {
-            settings.block_cache = Some(size_setting(bytes));
-        }
-        if let Some(bytes) = self.memory_budget {
-            settings.memory_budget = Some(size_setting(bytes));
-        }
+        settings.block_cache = self.block_cache.map(size_setting).or(settings.block_cache.take());
+        settings.memory_budget = self.memory_budget.map(size_setting).or(settings.memory_budget.take());
+        settings.socket_mode = self.socket_mode.map_or(old.socket_mode.clone(), |mode| format!("{mode:o}"));
+        settings.socket_group = self.socket_group.clone().or(settings.socket_group.take());
         if self.key_file.is_some() {
             (settings.key_file, settings.key_command) = (self.key_file.clone(), None);
-        }
-        if let Some(mode) = self.socket_mode {
-            settings.socket_mode = format!("{mode:o}");
-        }
-        if self.socket_group.is_some() {
-            settings.socket_group.clone_from(&self.socket_group);
         }
         *settings != old
     }
@@ -271,8 +251,8 @@ async fn unless_one_ends(
         done = waiting => done,
         (number, how) = next_end(children) => {
             let log = node_dir(dir, number).join(log::FILE);
-            let why = start::last_error(&start::log_tail(&log, 0)).0;
-            Err(Failure::Usage(format!("n{number} failed to start ({how}): {why}"), Some(format!("see {}", log.display()))))
+            let why = start::last_error(&log::tail(&log, 0, start::LOG_TAIL_BYTES).unwrap_or_default()).0;
+            Err(Failure::usage(format!("n{number} failed to start ({how}): {why}"), &format!("see {}", log.display())))
         }
     }
 }

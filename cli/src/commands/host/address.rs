@@ -33,7 +33,7 @@ pub(super) fn own_address(listen: IpAddr, peer: Option<&str>) -> Result<IpAddr, 
     let assigned = assigned().map_err(ClusterError::io("cannot list this host's addresses"))?;
     only_one(assigned.into_iter().map(|found| found.address).collect()).map_err(|which| {
         let message = format!("cannot determine the address at which other hosts reach this host: it has {which}");
-        Failure::Usage(message, Some("specify it with --address HOST".into()))
+        Failure::usage(message, "specify it with --address HOST")
     })
 }
 

@@ -1,7 +1,7 @@
 //! The options of `cluster init` and `node join`, and the settings that follow from them.
 
 use super::address::{own_address, with_port};
-use crate::commands::arguments::size;
+use crate::commands::arguments::{absolute, size};
 use crate::commands::node_dir::DIR;
 use crate::commands::{Failure, output};
 use clap::Args;
@@ -64,7 +64,7 @@ pub(in crate::commands) struct NewNode {
 
 impl NewNode {
     pub(super) fn place(&self, peer: Option<&str>) -> Result<Place, Failure> {
-        let dir = std::path::absolute(&self.dir).map_err(ClusterError::io("cannot resolve the directory"))?;
+        let dir = absolute(&self.dir)?;
         let stored = stored_settings(&dir)?;
         let host = self.host.clone().or_else(|| stored.as_ref().map(|stored| stored.host.clone()));
         let host = host.map_or_else(host_name, Ok)?;
@@ -81,11 +81,9 @@ impl NewNode {
         let before = stored.unwrap_or_else(|| {
             Settings::new(&host, &host, SocketAddr::new(any_address(&address), NODE_PORT), &address)
         });
-        let devices: std::io::Result<Vec<PathBuf>> =
-            self.device.iter().map(|path| std::path::absolute(path).map(stable_name)).collect();
-        let devices = devices.map_err(ClusterError::io("cannot resolve the path of a device"))?;
+        let devices = device_paths(&self.device)?;
         if self.device_size.is_some() && !devices.is_empty() {
-            output::remark("warning: --device-size has no effect with --device");
+            output::warning!("--device-size has no effect with --device");
         }
         // `--device-size` asks for the file in the node's directory.
         let stored_devices = before.devices.filter(|_| self.device_size.is_none());
@@ -124,6 +122,11 @@ impl NewNode {
         };
         Ok(unfinished::resume(env, place, cluster, self.skip_network_checks, asks_same).await?)
     }
+}
+
+/// The paths of `--device` as the settings keep them.
+pub(super) fn device_paths(given: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
+    given.iter().map(|path| absolute(path).map(stable_name)).collect()
 }
 
 /// The settings that an earlier node or an unfinished attempt has left in `dir`. The directory of a member is refused instead.

@@ -1,7 +1,9 @@
 //! `xsan cluster recover`: restores quorum from the metadata that has survived (docs/recover/quorum.md).
 
 use super::address::with_port;
+use super::new_node::device_paths;
 use super::start::start_daemon;
+use crate::commands::arguments::absolute;
 use crate::commands::node_dir::DIR;
 use crate::commands::{Failure, Output, node_dir, output};
 use clap::Args;
@@ -11,13 +13,11 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use xsan_api::HealthCode;
 use xsan_api::client::Client;
-use xsan_cluster::error::ClusterError;
+use xsan_api::{ApiError, HealthCode, Problem};
 use xsan_env::{Env, input, os};
 use xsan_host::join::{Place, TokenText};
 use xsan_host::recover::{Coordinator, Options, REPEAT, Survivor, explain_wait, is_interrupted, participate};
-use xsan_storage::disks::stable_name;
 
 #[derive(Debug, Args)]
 #[command(
@@ -83,7 +83,10 @@ pub(super) async fn run(mut args: RecoverArgs, client: Option<Client>, output: O
     if args.peer.is_some() {
         args.token = Some(xsan_terminal::secret::or_from_input(args.token, "token")?);
     }
-    let options = args.options(client.as_ref().and_then(|client| client.socket().parent()))?;
+    let of_socket = client.as_ref().and_then(|client| client.socket().parent()).map(|dir| Path::new(".").join(dir));
+    let dir = absolute(&args.dir.clone().or(of_socket).unwrap_or_else(|| DIR.into()))?;
+    let (devices, address) = (device_paths(&args.device)?, args.address.as_deref().map(with_port));
+    let options = Options { dir, devices, listen: args.listen, address };
     refuse_running(&options.dir).await?;
     let survivor = Survivor::survey(&env, options, &output::remark).await?;
     let mut addresses = BTreeMap::new();
@@ -142,48 +145,30 @@ async fn start(env: &Env, place: &Place) -> Result<(), Failure> {
     let advice = format!("If the command was interrupted or has failed on another host, {REPEAT}");
     let reason = || format!("{} is recovered; waiting for its daemon to reach a quorum. {advice}", place.settings.name);
     explain_wait(env, start_daemon(env, place), &output::remark, reason).await.map_err(|failure| match failure {
-        Failure::Usage(message, Some(next)) => Failure::Usage(message, Some(format!("{next}. {advice}"))),
+        Failure::Error(ApiError { message, next_step: Some(next), .. }) => {
+            Failure::usage(message, &format!("{next}. {advice}"))
+        }
         failure => failure,
     })
-}
-
-impl RecoverArgs {
-    fn options(&self, of_socket: Option<&Path>) -> Result<Options, ClusterError> {
-        let of_socket = of_socket.map(|dir| Path::new(".").join(dir));
-        let dir = self.dir.clone().or(of_socket).unwrap_or_else(|| DIR.into());
-        let devices: std::io::Result<Vec<PathBuf>> =
-            self.device.iter().map(|path| std::path::absolute(path).map(stable_name)).collect();
-        Ok(Options {
-            dir: std::path::absolute(dir).map_err(ClusterError::io("directory"))?,
-            devices: devices.map_err(ClusterError::io("device"))?,
-            listen: self.listen,
-            address: self.address.as_deref().map(with_port),
-        })
-    }
 }
 
 /// A daemon cannot start on what an interrupted recovery has left.
 pub(super) fn refuse_interrupted(dir: &Path) -> Result<(), Failure> {
     match is_interrupted(dir) {
-        true => Err(Failure::Usage("a cluster recovery was interrupted on this host".into(), Some(REPEAT.into()))),
+        true => Err(Failure::usage("a cluster recovery was interrupted on this host", REPEAT)),
         false => Ok(()),
     }
 }
 
 async fn refuse_running(dir: &Path) -> Result<(), Failure> {
     let Ok(status) = node_dir::client(dir).status().await else { return Ok(()) };
-    let (message, next) = match status
-        .problems
-        .iter()
-        .any(|problem| matches!(problem.code, HealthCode::METADATA_SILENT | HealthCode::METADATA_DIVERGED))
-    {
-        true => (
-            "the daemon is running on this host",
-            "stop it on every surviving host (`systemctl stop xsan`), then run this command again",
-        ),
-        false => ("the cluster still has quorum and needs no recovery", "see `xsan health`"),
-    };
-    Err(Failure::Usage(message.to_owned(), Some(next.to_owned())))
+    let lacks_quorum =
+        |problem: &Problem| matches!(problem.code, HealthCode::METADATA_SILENT | HealthCode::METADATA_DIVERGED);
+    if !status.problems.iter().any(lacks_quorum) {
+        return Err(Failure::usage("the cluster still has quorum and needs no recovery", "see `xsan health`"));
+    }
+    let next = "stop it on every surviving host (`systemctl stop xsan`), then run this command again";
+    Err(Failure::usage("the daemon is running on this host", next))
 }
 
 /// Makes the plan, shows it, and gets consent unless this is a dry run.
@@ -212,7 +197,7 @@ async fn agree(env: &Env, coordinator: &mut Coordinator, args: &RecoverArgs, out
             "--accept-data-loss",
         ),
     };
-    Err(Failure::Usage(message, Some(format!("nothing was changed; to apply the plan, run the command with {flag}"))))
+    Err(Failure::usage(message, &format!("nothing was changed; to apply the plan, run the command with {flag}")))
 }
 
 async fn confirm(env: &Env) -> bool {

@@ -16,7 +16,7 @@ pub(in crate::commands) async fn run(args: ScanArgs, client: Option<Client>, out
     let of_socket = client.as_ref().and_then(|client| client.socket().parent());
     let dir = args.dir.as_deref().or(of_socket).unwrap_or(Path::new(DIR));
     let identity = Identity::read(dir).unwrap_or_else(|error| {
-        output::remark(&format!("warning: cannot tell which cluster this host belongs to: {error}"));
+        output::warning!("cannot tell which cluster this host belongs to: {error}");
         None
     });
     let disks = scan(&os::OsRuntime::current(), identity.map(|identity| identity.cluster)).await?;

@@ -2,7 +2,6 @@
 
 use crate::commands::node_dir::DIR;
 use crate::commands::{Failure, log, node_dir, output};
-use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -19,7 +18,7 @@ const REMARK_AFTER: Duration = Duration::from_secs(5);
 /// How often systemd is asked. The unit restarts a failed daemon after a second.
 const ASK_SYSTEMD_EVERY: Duration = Duration::from_millis(200);
 /// How much of a log is searched for the daemon's error.
-const LOG_TAIL_BYTES: u64 = 8 << 10;
+pub(in crate::commands) const LOG_TAIL_BYTES: u64 = 8 << 10;
 const UNIT_DIRS: [&str; 4] =
     ["/etc/systemd/system", "/usr/local/lib/systemd/system", "/usr/lib/systemd/system", "/lib/systemd/system"];
 
@@ -77,7 +76,7 @@ pub(in crate::commands) async fn start_daemon(env: &Env, Place { dir, settings, 
         format!("correct the cause and start the daemon: `{}`", command!("node run --config {}", file.display()))
     };
     let steps: Vec<String> = advice.into_iter().chain([then]).collect();
-    Err(Failure::Usage(message, Some(format!("{}. Log: {}", steps.join("; "), daemon.log_name()))))
+    Err(Failure::usage(message, &format!("{}. Log: {}", steps.join("; "), daemon.log_name())))
 }
 
 impl Daemon {
@@ -118,7 +117,7 @@ impl Daemon {
 
     async fn log_tail(&self) -> String {
         match self {
-            Self::Process { log, log_offset, .. } => log_tail(log, *log_offset),
+            Self::Process { log, log_offset, .. } => log::tail(log, *log_offset, LOG_TAIL_BYTES).unwrap_or_default(),
             Self::Unit { since_seconds } => {
                 let since = format!("--since=@{since_seconds}");
                 let arguments = ["--unit=xsan", "--output=cat", "--lines=40", "--quiet", &since];
@@ -165,7 +164,7 @@ async fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
     if !ran.status.success() {
         let error = String::from_utf8_lossy(&ran.stderr);
         let message = format!("`systemctl {}` failed: {}", arguments.join(" "), error.trim());
-        return Err(Failure::Usage(message, Some("see `systemctl status xsan`".into())));
+        return Err(Failure::usage(message, "see `systemctl status xsan`"));
     }
     Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
 }
@@ -176,17 +175,6 @@ fn unit_failure(shown: &str) -> Option<String> {
     let state = value("SubState")?;
     (state == "failed" || state.starts_with("auto-restart"))
         .then(|| format!("exit status: {}", value("ExecMainStatus").unwrap_or("unknown")))
-}
-
-/// The end of a log, without what precedes `offset`.
-pub(in crate::commands) fn log_tail(log: &Path, offset: u64) -> String {
-    let mut tail = Vec::new();
-    let _ = std::fs::File::open(log).and_then(|mut file| {
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(offset.max(length.saturating_sub(LOG_TAIL_BYTES))))?;
-        file.take(LOG_TAIL_BYTES).read_to_end(&mut tail)
-    });
-    String::from_utf8_lossy(&tail).into_owned()
 }
 
 /// The error and the advice that a daemon printed when it exited. After a crash, the last lines of its log.
@@ -221,7 +209,7 @@ pub(in crate::commands) async fn wait_until(
     };
     env.timeout(START_FOR, reported).await.ok_or_else(|| {
         let message = format!("the daemon in {} is not up after {} s", dir.display(), START_FOR.as_secs());
-        Failure::Usage(message, Some(format!("see {}", dir.join(log::FILE).display())))
+        Failure::usage(message, &format!("see {}", dir.join(log::FILE).display()))
     })
 }
 

@@ -15,7 +15,6 @@ use futures::future::join_all;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::io;
-use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -149,10 +148,10 @@ fn redactor(dir: &Path) -> Redactor {
     if let Ok(Some(identity)) = Identity::read(dir) {
         redactor.add_key(&identity.key);
     }
-    let daemon = read_end(&dir.join("pid")).ok().and_then(|pid| pid.trim().parse::<u32>().ok());
+    let daemon = log::tail(&dir.join("pid"), 0, FILE_BYTES_MAX).ok().and_then(|pid| pid.trim().parse::<u32>().ok());
     let environments = [S3_ENV.to_owned(), "/proc/self/environ".to_owned()];
     for path in environments.into_iter().chain(daemon.map(|pid| format!("/proc/{pid}/environ"))) {
-        redactor.add_environment(&read_end(Path::new(&path)).unwrap_or_default());
+        redactor.add_environment(&log::tail(Path::new(&path), 0, FILE_BYTES_MAX).unwrap_or_default());
     }
     redactor
 }
@@ -171,7 +170,12 @@ async fn collect(env: &Env, socket: &Path, dir: &Path) -> Vec<Item> {
     items.extend(tools);
 
     let file = |name: &'static str, path: PathBuf| {
-        (name, read_end(&path).map(Content::Text).map_err(|error| format!("cannot read {}: {error}", path.display())))
+        (
+            name,
+            log::tail(&path, 0, FILE_BYTES_MAX)
+                .map(Content::Text)
+                .map_err(|error| format!("cannot read {}: {error}", path.display())),
+        )
     };
     items.push(file("system/os-release.txt", "/etc/os-release".into()));
     items.push(file("system/memory.txt", "/proc/meminfo".into()));
@@ -210,22 +214,6 @@ fn node(dir: &Path) -> Result<Content, String> {
     })?;
     let Identity { cluster, node, peers, .. } = identity.ok_or_else(|| format!("{} holds no node", dir.display()))?;
     Ok(Content::Json(json!({ "cluster": cluster.to_string(), "node": node, "peers_at_join": peers })))
-}
-
-/// The complete lines in the last [`FILE_BYTES_MAX`] bytes of a regular file.
-fn read_end(path: &Path) -> io::Result<String> {
-    let metadata = path.metadata()?;
-    if !metadata.is_file() {
-        return Err(io::Error::other("not a regular file"));
-    }
-    let start = metadata.len().saturating_sub(FILE_BYTES_MAX);
-    let (mut file, mut bytes) = (std::fs::File::open(path)?, Vec::new());
-    file.seek(SeekFrom::Start(start))?;
-    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-    // Logs can contain any bytes, so malformed ones are replaced.
-    let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
-    // The redactor would not recognize the second half of a secret.
-    Ok(if start == 0 { &text } else { text.split_once('\n').map_or("", |(_, lines)| lines) }.to_owned())
 }
 
 fn write_archive(file: &std::fs::File, dir: &str, modified: u64, members: &[(&str, String)]) -> io::Result<()> {

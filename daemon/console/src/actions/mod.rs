@@ -27,9 +27,7 @@ use crate::view::widgets::{Tone, callout, command};
 use form::Form;
 use maud::html;
 pub(crate) use plan::{Action, Outcome};
-use xsan_api::ApiError;
 use xsan_api::client::ClientError;
-use xsan_types::ErrorKind;
 
 const ALL: [&[Action]; 13] = [
     backups::ALL,
@@ -62,9 +60,12 @@ pub(crate) enum Step {
     },
 }
 
-pub(crate) async fn serve(cx: &Context, name: &str, is_submitted: bool) -> Result<Step, ClientError> {
-    let action = ALL.into_iter().flatten().find(|action| action.name == name);
-    let action = action.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "there is no such action", ""))?;
+/// The action whose form is at `path`.
+pub(crate) fn at(path: &str) -> Option<&'static Action> {
+    ALL.into_iter().flatten().find(|action| path.strip_prefix("/actions/") == Some(action.name))
+}
+
+pub(crate) async fn serve(cx: &Context, action: &Action, is_submitted: bool) -> Result<Step, ClientError> {
     cx.require(action.role)?;
     let plan::Plan { form, run } = (action.plan)(cx).await?;
     let back = form.back.clone().unwrap_or_else(|| origin(cx, action));
@@ -119,5 +120,5 @@ fn render(cx: &Context, action: &Action, form: &Form<'_>, back: &str) -> Page {
             }
         }
     };
-    Page { section: action.section, title: form.title.clone(), tools: html! {}, body }
+    Page { title: form.title.clone(), tools: html! {}, body }
 }

@@ -39,7 +39,7 @@ pub(crate) struct Action {
     pub(super) label: &'static str,
     /// Who is offered it. The API checks the role again.
     pub(super) role: Role,
-    pub(super) section: Section,
+    pub(crate) section: Section,
     pub(super) plan: for<'a> fn(&'a Context) -> BoxFuture<'a, Planned<'a>>,
 }
 

@@ -166,9 +166,9 @@ fn selected(cx: &Context) -> Result<&PolicyInfo, ApiError> {
 
 async fn change_policy(cx: &Context) -> Planned<'_> {
     let PolicyInfo { name, terms, volumes, .. } = selected(cx)?;
-    let (current, volumes) = (words::terms(terms), counted(volumes.len(), "volume"));
+    let volumes = counted(volumes.len(), "volume");
     let mut form = Form::new(cx, format!("Change policy {name}"), "policy set").of(name);
-    form.text(&format!("Current settings: {current}. A change applies immediately to {volumes}."));
+    form.text(&format!("Current settings: {terms}. A change applies immediately to {volumes}."));
     form.note(&format!("An empty field keeps a setting, and `{NO_TERM}` removes it."));
     let (terms, allow_less_redundancy) = (ask_terms(cx, &mut form, "Unchanged"), form.less_redundancy());
     form.runs(async move {
@@ -180,7 +180,6 @@ async fn change_policy(cx: &Context) -> Planned<'_> {
 async fn delete_policy(cx: &Context) -> Planned<'_> {
     let PolicyInfo { name, terms, .. } = selected(cx)?;
     let mut form = Form::new(cx, format!("Delete policy {name}"), "policy delete").of(name);
-    let terms = words::terms(terms);
     form.loses(name, format!("The settings of policy {name}: {terms}. A policy that is in use cannot be deleted."));
     form.sends(cx.client.delete_policy(name), format!("policy {name} deleted"))
 }

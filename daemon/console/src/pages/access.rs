@@ -2,22 +2,21 @@
 
 use crate::actions::{grants, identities};
 use crate::context::Context;
-use crate::view::layout::{Page, Section};
+use crate::view::layout::Page;
 use crate::view::widgets::{Tone, badge, bar, callout, card, empty, loaded, table, with_actions};
 use crate::view::words;
 use maud::{Markup, html};
-use xsan_api::PageQuery;
 use xsan_api::client::ClientError;
 use xsan_api::{
-    ApiTokenInfo, ApiTokenState, ClientInfo, DefaultAccess, Grant, Grantee, Role, TenantInfo, VolumeAccess,
+    ApiTokenInfo, ApiTokenState, ClientInfo, DefaultAccess, Grant, Grantee, PageQuery, Role, TenantInfo, VolumeAccess,
 };
 
 pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
     cx.require(Role::Admin)?;
-    let page = |body| Page { section: Section::Access, title: "Access".to_owned(), tools: html! {}, body };
+    let page = |body| Page { title: "Access".to_owned(), tools: html! {}, body };
     if !cx.has_quorum {
         return Ok(page(
-            html! { section.card { (empty("Not available", "Without quorum, this host cannot confirm your token.", html! {})) } },
+            html! { section.card { (empty("Not available", "Without quorum, this host cannot confirm your token.")) } },
         ));
     }
     let (other, text) = match cx.client.list_access().query(&PageQuery::first()).await?.default {
@@ -72,11 +71,7 @@ async fn defaults(cx: &Context) -> Result<Markup, ClientError> {
 
 fn clients(cx: &Context, all: &[ClientInfo]) -> Markup {
     if all.is_empty() {
-        return empty(
-            "No clients",
-            "A client is a machine that opens volumes over TLS with its own certificate.",
-            html! {},
-        );
+        return empty("No clients", "A client is a machine that opens volumes over TLS with its own certificate.");
     }
     let rows = html! {
         @for client in all { tr data-key=(client.name) {
@@ -110,13 +105,13 @@ fn tokens(cx: &Context, all: &[ApiTokenInfo]) -> Markup {
 
 fn tenants(cx: &Context, all: &[TenantInfo]) -> Markup {
     if all.is_empty() {
-        return empty("No tenants", "The tokens of a tenant manage only its own volumes, within a quota.", html! {});
+        return empty("No tenants", "The tokens of a tenant manage only its own volumes, within a quota.");
     }
     let rows = html! {
         @for tenant in all { tr data-key=(tenant.name) {
             @let subject = &[("id", tenant.name.as_str())];
             th scope="row" { (tenant.name) }
-            td.meter { (bar(&[("live", tenant.used_bytes)], tenant.quota_bytes)) p.small { (words::bytes(Some(tenant.used_bytes))) " of " (words::bytes(Some(tenant.quota_bytes))) } }
+            td.meter { (bar(&[("live", tenant.used_bytes)], tenant.quota_bytes)) p.small { (words::bytes(tenant.used_bytes)) " of " (words::bytes(tenant.quota_bytes)) } }
             td { a href=(route!("/volumes?q={}", tenant.prefix)) { (tenant.volumes) " of " (tenant.max_volumes) } }
             td { (tenant.pools.join(", ")) }
             td.actions { (identities::CHANGE_TENANT.in_row(cx, "Change", subject)) @if tenant.volumes == 0 { (identities::DELETE_TENANT.in_row(cx, "Delete", subject)) } }

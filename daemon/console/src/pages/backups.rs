@@ -2,7 +2,7 @@
 
 use crate::actions::backups as actions;
 use crate::context::Context;
-use crate::view::layout::{Page, Section};
+use crate::view::layout::Page;
 use crate::view::widgets::{Tone, badge, card, empty, loaded, paged, table, with_actions};
 use crate::view::words;
 use maud::{Markup, html};
@@ -26,21 +26,12 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
         (card("schedules", "Schedules", actions::CREATE_SCHEDULE.unless(cx, obstacle, &[]), schedules(cx, &all)))
         (card("replication", "Replication", html! {}, replication(cx)))
     };
-    Ok(Page {
-        section: Section::Backups,
-        title: "Backups".to_owned(),
-        tools: actions::ADD_REPOSITORY.primary(cx, &[]),
-        body,
-    })
+    Ok(Page { title: "Backups".to_owned(), tools: actions::ADD_REPOSITORY.primary(cx, &[]), body })
 }
 
 fn replication(cx: &Context) -> Markup {
     if cx.status.replication.is_empty() {
-        return empty(
-            "No second site",
-            "To replicate volumes to another cluster, see xsan replication --help.",
-            html! {},
-        );
+        return empty("No second site", "To replicate volumes to another cluster, see xsan replication --help.");
     }
     let rows = html! {
         @for one in &cx.status.replication { tr data-key=(one.name) {
@@ -58,11 +49,7 @@ fn replication(cx: &Context) -> Markup {
 
 fn repositories(cx: &Context, all: &[RepositoryInfo]) -> Markup {
     if all.is_empty() {
-        return empty(
-            "No repositories",
-            "A repository is a shared directory or an S3 bucket that holds backups.",
-            html! {},
-        );
+        return empty("No repositories", "A repository is a shared directory or an S3 bucket that holds backups.");
     }
     let rows = html! {
         @for one in all { tr data-key=(one.name) {
@@ -80,7 +67,7 @@ fn repositories(cx: &Context, all: &[RepositoryInfo]) -> Markup {
 
 fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
     if cx.status.backup_schedules.is_empty() {
-        return empty("No schedules", "For a single backup, select Back up on the page of a volume.", html! {});
+        return empty("No schedules", "For a single backup, select Back up on the page of a volume.");
     }
     let rows = html! {
         @for one in &cx.status.backup_schedules { tr data-key=(one.name) {
@@ -157,27 +144,22 @@ pub(super) async fn repository(cx: &Context, name: &str) -> Result<Page, ClientE
             @for backup in page { tr data-key=(backup.id) {
                 th scope="row" { (backup.volume) @if backup.volume_id.is_none() { " " span.muted { "(another cluster)" } } }
                 td.nowrap { (words::date(backup.made_at_millis)) }
-                td { (words::bytes(Some(backup.size))) }
-                td { (words::bytes(Some(backup.sent_bytes))) }
+                td { (words::bytes(backup.size)) }
+                td { (words::bytes(backup.sent_bytes)) }
                 td { span.code { (backup.id) } @if backup.damaged { " " (badge((Tone::Bad, "Damaged"))) } }
                 td.actions { (actions::RESTORE.in_row(cx, "Restore", &[("of-repository", name), ("id", &backup.id)])) }
             } }
         };
         html! {
-            @if backups.is_empty() { (empty("No backups found", "Select Back up on the page of a volume, or create a schedule.", html! {})) }
+            @if backups.is_empty() { (empty("No backups found", "Select Back up on the page of a volume, or create a schedule.")) }
             @else { (table("Backups", &with_actions(&["Volume", "Content of", "Size", "Sent", "ID"]), rows)) (pager) }
         }
     };
     let content = match cx.env.timeout(LIST_TIMEOUT, cx.client.list_backups(name)).await {
         Some(backups) => loaded(&backups, list),
-        None => empty("Still listing", "The repository is slow to respond.", html! {}),
+        None => empty("Still listing", "The repository is slow to respond."),
     };
     let form = html! { form.search method="get" action=(path) role="search" { input type="search" name="q" value=(search) placeholder="Volume" aria-label="Search backups"; } };
     let tools = html! { span.grow.code.muted { (repository.place.unwrap_or_default()) } };
-    Ok(Page {
-        section: Section::Backups,
-        title: format!("Repository {name}"),
-        tools,
-        body: card("backups", "Backups", form, content),
-    })
+    Ok(Page { title: format!("Repository {name}"), tools, body: card("backups", "Backups", form, content) })
 }

@@ -6,8 +6,7 @@ use crate::view::widgets::{card, loaded, tabs};
 use crate::view::words;
 use maud::{Markup, html};
 use xsan_api::client::Call;
-use xsan_api::{History, HistoryPoint};
-use xsan_api::{HistoryQuery, HistoryRange};
+use xsan_api::{History, HistoryPoint, HistoryQuery, HistoryRange};
 
 /// The shortest time axis.
 const STEPS_MIN: u64 = 30;

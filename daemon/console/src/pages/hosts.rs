@@ -3,15 +3,16 @@
 use super::{history, problems};
 use crate::actions::{hosts as actions, membership};
 use crate::context::Context;
-use crate::view::layout::{Page, Section};
-use crate::view::widgets::{badge, bar, card, command, empty, facts, loaded, table};
+use crate::view::layout::Page;
+use crate::view::widgets::{badge, bar, card, command, empty, fact, loaded, table};
 use crate::view::{outlook, states, words};
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{DeviceInfo, DiskHealth, JobInfo, NodeStatus, ObjectKind, Problem, Rebuild};
-use xsan_api::{JobKind, JobQuery, JobState, WhatIfQuery};
+use xsan_api::{
+    DeviceInfo, DiskHealth, JobInfo, JobKind, JobQuery, JobState, NodeStatus, ObjectKind, Problem, Rebuild, WhatIfQuery,
+};
 use xsan_types::format_bytes;
 
 const NO_RACK: &str = "Without a rack";
@@ -54,7 +55,7 @@ pub(super) async fn map(cx: &Context) -> Page {
     };
     let tools =
         html! { @if cx.node.is_some() { (membership::SHUT_DOWN.button(cx, &[])) } (membership::ADD.primary(cx, &[])) };
-    Page { section: Section::Hosts, title: "Hosts and disks".to_owned(), tools, body }
+    Page { title: "Hosts and disks".to_owned(), tools, body }
 }
 
 fn rack_of(cx: &Context, node: &NodeStatus) -> String {
@@ -134,59 +135,48 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
     let served = cx.status.volumes.iter().filter(|volume| volume.node.as_deref() == Some(name)).count();
     // The start of a drain is not recorded.
     let seconds = node.seconds_in_state(cx.now_millis).filter(|_| node.state != "draining");
-    let mut details = vec![
-        ("State", html! { (node.state) @if let Some(seconds) = seconds { " for " (in_words(seconds)) } }),
-        ("Host", html! { (node.host) }),
-        ("Location", html! { (rack_of(cx, node)) }),
-        ("Serves", html! { a href=(route!("/volumes?node={}", name)) { (counted(served, "volume")) } }),
-        ("Version", html! { (node.version.as_deref().unwrap_or("unknown")) }),
-    ];
-    details.extend(cx.status.feature_version.map(|version| ("Cluster's feature version", html! { (version) })));
-    details.extend(
-        Some(&node.address).filter(|address| !address.is_empty()).map(|address| ("Address", html! { (address) })),
-    );
-    details.extend(
-        node.witness.then(|| ("Role", html! { "Witness: serves no volumes, and holds data only during an outage" })),
-    );
-    details.extend(node.metadata.map(|role| ("Metadata", html! { (role.to_string()) })));
-    details.extend(
-        node.maintenance_seconds.map(|seconds| ("Maintenance", html! { "may be offline for " (in_words(seconds)) })),
-    );
-    details.extend(node.rebuild.as_ref().map(|rebuild| ("Rebuild", rebuild_text(rebuild))));
+    let mapped = cx.status.volumes.iter().flat_map(|volume| volume.mapped_devices.iter().map(move |it| (volume, it)));
+    let mapped: Vec<_> = mapped.filter(|(_, device)| device.host.as_deref() == Some(name)).collect();
+    let details = html! { dl.facts {
+        (fact("State", html! { (node.state) @if let Some(seconds) = seconds { " for " (in_words(seconds)) } }))
+        (fact("Host", &node.host))
+        (fact("Location", rack_of(cx, node)))
+        (fact("Serves", html! { a href=(route!("/volumes?node={}", name)) { (counted(served, "volume")) } }))
+        (fact("Version", node.version.as_deref().unwrap_or("unknown")))
+        @if let Some(version) = cx.status.feature_version { (fact("Cluster's feature version", version)) }
+        @if !node.address.is_empty() { (fact("Address", &node.address)) }
+        @if node.witness { (fact("Role", "Witness: serves no volumes, and holds data only during an outage")) }
+        @if let Some(role) = node.metadata { (fact("Metadata", role.to_string())) }
+        @if let Some(seconds) = node.maintenance_seconds { (fact("Maintenance", format!("may be offline for {}", in_words(seconds)))) }
+        @if let Some(rebuild) = &node.rebuild { (fact("Rebuild", rebuild_text(rebuild))) }
+        @if !mapped.is_empty() { (fact("Mapped devices", html! {
+            @for (volume, device) in mapped { p { a href=(route!("/volumes/{}", volume.name)) { "/dev/xsan/" (device.name) } } }
+        })) }
+    } };
     let maintenance =
         if node.maintenance_seconds.is_some() { actions::END_MAINTENANCE } else { actions::BEGIN_MAINTENANCE };
     let concerns_it = |problem: &&Problem| {
         problem.concerns(ObjectKind::Node, name)
             || node.devices.iter().any(|device| problem.concerns(ObjectKind::Device, &device.id))
     };
-    let mut removals: Vec<JobInfo> = cx
-        .client
-        .list_jobs()
-        .query(&JobQuery { state: Some(JobState::Running), kind: Some(JobKind::RemoveDevice), ..JobQuery::default() })
-        .await
-        .unwrap_or_default();
+    let query = JobQuery { state: Some(JobState::Running), kind: Some(JobKind::RemoveDevice), ..JobQuery::default() };
+    let mut removals = cx.client.list_jobs().query(&query).await.unwrap_or_default();
     removals.retain(|job| node.devices.iter().any(|device| device.id == job.subject));
     // A node is also draining while all its disks are being removed.
     let can_drain = !node.witness && (removals.is_empty() || removals.len() < node.devices.len());
     let drain = if node.state == "draining" { actions::CANCEL_DRAIN } else { actions::DRAIN };
-    let mapped =
-        cx.status.volumes.iter().flat_map(|volume| volume.mapped_devices.iter().map(move |device| (volume, device)));
-    let mapped: Vec<_> = mapped.filter(|(_, device)| device.host.as_deref() == Some(name)).collect();
-    let links = html! { @for (volume, device) in &mapped { p { a href=(route!("/volumes/{}", volume.name)) { "/dev/xsan/" (device.name) } } } };
-    details.extend((!mapped.is_empty()).then_some(("Mapped devices", links)));
     // The nodes of `xsan dev` share their counters.
     let io = match !node.witness && cx.node.is_some() {
         true => history::section(cx, &route!("/hosts/{}", name), cx.client.node_history(name)).await,
         false => html! {},
     };
     Ok(Page {
-        section: Section::Hosts,
         title: format!("Node {name}"),
         tools: html! { span.grow { (badge(states::node(node))) } (maintenance.button(cx, subject)) @if can_drain { (drain.button(cx, subject)) } (membership::REMOVE.button(cx, subject)) },
         body: html! {
             (problems::section(cx, cx.status.problems.iter().filter(concerns_it).collect()))
             div #upper .split {
-                (card("details", "Details", html! {}, facts(&details)))
+                (card("details", "Details", html! {}, details))
                 (card("what-if", if node.answers { "What if it stops?" } else { "What if it stays offline?" }, html! {}, effect))
             }
             (card("disks", "Disks", actions::ADD_DISK.unless(cx, (!node.answers).then_some("The node is offline"), subject), disks(cx, node, &removals)))
@@ -242,7 +232,7 @@ fn disks(cx: &Context, node: &NodeStatus, removals: &[JobInfo]) -> Markup {
     };
     let columns = [("Disk", ""), ("State", ""), ("Usage", ""), ("Latency", ""), ("SMART", ""), ("Actions", "actions")];
     html! {
-        @if node.devices.is_empty() { (empty("No disks", "This node stores no data.", html! {})) } @else { (table("Disks", &columns, rows)) }
+        @if node.devices.is_empty() { (empty("No disks", "This node stores no data.")) } @else { (table("Disks", &columns, rows)) }
         @for disk in &node.unopened { p.foot.small { (if disk.percent.is_some() { "Opening " } else { "Cannot open " }) code { (disk.path.display().to_string()) } ": " (words::prose(&disk.why)) } }
     }
 }

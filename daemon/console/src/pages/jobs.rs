@@ -2,13 +2,12 @@
 
 use crate::actions::jobs as actions;
 use crate::context::Context;
-use crate::view::layout::{Page, Section};
+use crate::view::layout::Page;
 use crate::view::widgets::{Tone, badge, bar, card, empty, loaded, paged, table, with_actions};
 use crate::view::words;
 use maud::{Markup, html};
-use xsan_api::JobQuery;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{HealthCode, JobInfo, JobKind, JobState, JobStatus};
+use xsan_api::{HealthCode, JobInfo, JobKind, JobQuery, JobState, JobStatus};
 
 /// Background work beyond this number is only counted.
 const LISTED_MAX: usize = 20;
@@ -18,7 +17,7 @@ pub(super) async fn page(cx: &Context) -> Page {
         let jobs = newest_first(jobs);
         let (page, pager) = paged(&jobs, cx.fields.text("page"), "/jobs", &[]);
         html! {
-            @if jobs.is_empty() { (empty("No jobs in the last week", "Backups, restores, moves, drains and scrubs that somebody starts appear here.", html! {})) }
+            @if jobs.is_empty() { (empty("No jobs in the last week", "Backups, restores, moves, drains and scrubs that somebody starts appear here.")) }
             @else { (list(cx, page)) (pager) }
         }
     });
@@ -38,7 +37,7 @@ pub(super) async fn page(cx: &Context) -> Page {
         (card("background", "Background work", switch("moves", "rebalancing"), background(&cx.status.jobs)))
         (card("scrubs", "Scrubs", switch("scrub", "scrubbing"), scrubs(cx)))
     };
-    Page { section: Section::Jobs, title: "Jobs".to_owned(), tools: actions::SCRUB.primary(cx, &[]), body }
+    Page { title: "Jobs".to_owned(), tools: actions::SCRUB.primary(cx, &[]), body }
 }
 
 /// Those that are running come before all others.
@@ -78,7 +77,7 @@ fn list(cx: &Context, jobs: &[&JobInfo]) -> Markup {
                 @if let Some(end) = job.ended_millis { p.muted { "Ended " (words::relative(end, cx.now_millis)) } }
                 @else if let Some((done, total)) = job.done_bytes.zip(job.total_bytes) {
                     (bar(&[("live", done)], total))
-                    p { (words::bytes(Some(done))) " of " (words::bytes(Some(total))) @if let Some(left) = job.eta_seconds { ", " (in_words(left)) " left" } }
+                    p { (words::bytes(done)) " of " (words::bytes(total)) @if let Some(left) = job.eta_seconds { ", " (in_words(left)) " left" } }
                 }
                 @if let Some(reason) = &job.waits_for { p { (words::sentence(reason)) } }
                 @if let Some(error) = &job.error { p { (words::sentence(&error.message)) " " @if let Some(next) = &error.next_step { (words::sentence(next)) } } }
@@ -116,7 +115,7 @@ fn scrubs(cx: &Context) -> Markup {
 
 pub(super) fn background(jobs: &[JobStatus]) -> Markup {
     if jobs.is_empty() {
-        return empty("Nothing is running", "Repairs, rebalancing, scrubs and backups appear here.", html! {});
+        return empty("Nothing is running", "Repairs, rebalancing, scrubs and backups appear here.");
     }
     html! {
         ul.rows {
@@ -135,7 +134,7 @@ pub(super) fn background(jobs: &[JobStatus]) -> Markup {
                         (bar(&[("live", done)], total))
                         p.usage.small {
                             span {
-                                (words::bytes(Some(done))) " of " (words::bytes(Some(total)))
+                                (words::bytes(done)) " of " (words::bytes(total))
                                 @if let Some(rate) = job.rate { " at " (words::rate(rate)) }
                             }
                             @if let Some(seconds) = job.eta_seconds { strong { (in_words(seconds)) " left" } }

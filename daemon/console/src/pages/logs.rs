@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::fields::address;
-use crate::view::layout::{Page, Section};
+use crate::view::layout::Page;
 use crate::view::widgets::{Tone, badge, callout, empty, table, tabs};
 use crate::view::words;
 use maud::{Markup, html};
@@ -17,26 +17,12 @@ fn frame(cx: &Context, is_audit: bool, tools: Markup, content: Markup) -> Page {
     // Reading the audit log asks other hosts, so a refresh keeps the entries that the page has.
     let body =
         html! { section #list .card data-keep[is_audit] { div.card-head { (views) div.tools { (tools) } } (content) } };
-    Page {
-        section: Section::Logs,
-        title: if is_audit { "Audit log" } else { "Events" }.to_owned(),
-        tools: html! {},
-        body,
-    }
+    Page { title: if is_audit { "Audit log" } else { "Events" }.to_owned(), tools: html! {}, body }
 }
 
 fn pager(cx: &Context, path: &str, next: Option<String>) -> Markup {
-    let link = |before: &str| {
-        address(
-            path,
-            &[
-                ("q", cx.fields.text("q")),
-                ("result", cx.fields.text("result")),
-                ("severity", cx.fields.text("severity")),
-                ("before", before),
-            ],
-        )
-    };
+    let filters = ["q", "result", "severity"].map(|name| (name, cx.fields.text(name)));
+    let link = |before: &str| address(path, &[&filters[..], &[("before", before)]].concat());
     html! {
         @if next.is_some() || cx.fields.is_set("before") {
             nav.pager aria-label="Pages of the log" {
@@ -81,21 +67,12 @@ pub(super) async fn events(cx: &Context) -> Result<Page, ClientError> {
         }
     };
     let content = html! {
-        @if page.events.is_empty() { (empty("No events found", "Changes of nodes, pools and volumes appear here.", html! {})) }
+        @if page.events.is_empty() { (empty("No events found", "Changes of nodes, pools and volumes appear here.")) }
         @else { (table("Events", &[("Time", ""), ("Event", ""), ("Kind", "wide")], rows)) }
         (pager(cx, "/events", page.next.map(|next| next.to_string())))
     };
     // A link to an older page has no live form, whose refresh would return to the newest events.
-    Ok(frame(
-        cx,
-        false,
-        if before.is_none() {
-            form
-        } else {
-            html! {}
-        },
-        content,
-    ))
+    Ok(frame(cx, false, html! { @if before.is_none() { (form) } }, content))
 }
 
 pub(super) async fn audit(cx: &Context) -> Result<Page, ClientError> {
@@ -141,7 +118,7 @@ pub(super) async fn audit(cx: &Context) -> Result<Page, ClientError> {
     };
     let content = html! {
         @for warning in &page.warnings { div.pad { (callout(Tone::Warning, html! { p { (words::sentence(warning)) } })) } }
-        @if page.entries.is_empty() { (empty("No entries found", "Changes and refused requests appear here.", html! {})) }
+        @if page.entries.is_empty() { (empty("No entries found", "Changes and refused requests appear here.")) }
         @else { (table("Audit log", &[("Time", ""), ("Who", ""), ("Request", ""), ("Result", "")], rows)) }
         (pager(cx, "/audit", page.next.clone()))
         p.foot.muted.small { "As of " (words::date(cx.now_millis)) ". Reload the page for newer entries." }

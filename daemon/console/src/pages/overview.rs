@@ -3,8 +3,8 @@
 use super::{capacity, history, jobs, problems};
 use crate::actions;
 use crate::context::Context;
-use crate::view::layout::{Page, Section};
-use crate::view::widgets::{Tone, badge, card, empty};
+use crate::view::layout::Page;
+use crate::view::widgets::{Tone, badge, card, prompt};
 use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::incidents::{Incident, incidents};
@@ -22,7 +22,7 @@ pub(super) async fn page(cx: &Context) -> Page {
             (card("jobs", "Background work", html! { a href="/jobs" { "All jobs" } }, jobs::background(&cx.status.jobs)))
         }
     };
-    Page { section: Section::Overview, title: "Overview".to_owned(), tools: html! {}, body }
+    Page { title: "Overview".to_owned(), tools: html! {}, body }
 }
 
 /// The headline and its qualifications.
@@ -111,7 +111,7 @@ fn summary(cx: &Context) -> Markup {
 
 fn pools(cx: &Context) -> Markup {
     if cx.status.pools.is_empty() {
-        return empty(
+        return prompt(
             "No pools",
             "A pool turns the disks into redundant space.",
             actions::pools::CREATE.primary(cx, &[]),

@@ -17,13 +17,13 @@ pub(super) async fn locations(cx: &Context, volume: &VolumeInfo) -> Markup {
                 td.meter.small {
                     (bar(&[("live", location.bytes)], most))
                     @if !location.complete && location.bytes == 0 { "no response" }
-                    @else { @if !location.complete { "at least " } (words::bytes(Some(location.bytes))) }
+                    @else { @if !location.complete { "at least " } (words::bytes(location.bytes)) }
                     @if location.journal { ", and a copy of the journal" }
                 }
             } }
         };
         html! {
-            @if all.is_empty() { (empty("No data of its own", "A volume takes space only for what is written to it.", html! {})) }
+            @if all.is_empty() { (empty("No data of its own", "A volume takes space only for what is written to it.")) }
             @else { (table("Data by disk", &[("Node", ""), ("Disk", ""), ("Shards, with redundancy", "")], rows)) }
             p.foot.muted.small { "As of " (words::date(cx.now_millis)) ". Reload the page to count again." }
         }

@@ -3,8 +3,8 @@
 use super::{capacity, history, problems};
 use crate::actions::pools as actions;
 use crate::context::Context;
-use crate::view::layout::{Page, Section};
-use crate::view::widgets::{Tone, badge, card, empty, facts, paged, table};
+use crate::view::layout::Page;
+use crate::view::widgets::{Tone, badge, card, empty, fact, paged, prompt, table};
 use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::text::{counted, exact_duration, in_words};
@@ -13,19 +13,14 @@ use xsan_api::{ClassStatus, Compliance, ComplianceState, ObjectKind, PoolStatus}
 pub(super) fn page(cx: &Context) -> Page {
     let body = html! {
         @if cx.status.pools.is_empty() {
-            section #none .card { (empty("No pools yet", "A pool sets how many failures its volumes survive.", actions::CREATE.button(cx, &[]))) }
+            section #none .card { (prompt("No pools yet", "A pool sets how many failures its volumes survive.", actions::CREATE.button(cx, &[]))) }
         }
         @for one in &cx.status.pools { (pool(cx, one, true)) }
         @if let Some(all) = cx.status.classes.as_deref().filter(|all| all.len() > 1) { (classes(all)) }
         (card("policies", "Policies", actions::CREATE_POLICY.button(cx, &[]), policies(cx)))
         (compliance(cx))
     };
-    Page {
-        section: Section::Pools,
-        title: "Pools and policies".to_owned(),
-        tools: actions::CREATE.primary(cx, &[]),
-        body,
-    }
+    Page { title: "Pools and policies".to_owned(), tools: actions::CREATE.primary(cx, &[]), body }
 }
 
 pub(super) async fn one(cx: &Context, name: &str) -> Result<Page, xsan_api::client::ClientError> {
@@ -34,12 +29,7 @@ pub(super) async fn one(cx: &Context, name: &str) -> Result<Page, xsan_api::clie
         None => history::section(cx, &route!("/pools/{}", name), cx.client.pool_history(name)).await,
         Some(_) => html! {},
     };
-    Ok(Page {
-        section: Section::Pools,
-        title: format!("Pool {name}"),
-        tools: html! {},
-        body: html! { (pool(cx, status, false)) (io) },
-    })
+    Ok(Page { title: format!("Pool {name}"), tools: html! {}, body: html! { (pool(cx, status, false)) (io) } })
 }
 
 fn pool(cx: &Context, pool: &PoolStatus, is_in_list: bool) -> Markup {
@@ -60,34 +50,27 @@ fn pool(cx: &Context, pool: &PoolStatus, is_in_list: bool) -> Markup {
         None => format!("unknown now; {healthy} when healthy"),
     };
     let rebuild = pool.rebuild_after_seconds.map(|seconds| format!("after {} offline", exact_duration(seconds)));
-    let mut all = vec![
-        ("Scheme", html! { (words::scheme(pool.scheme)) @if let Some(zones) = pool.zones_in_text() { ": " (zones) } }),
-        ("Disk class", html! { (pool.classes_in_text()) }),
-        ("Survives", html! { (survives) }),
-        (
-            "Volumes",
-            html! {
-                a href=(route!("/volumes?q={}", pool.name)) { (counted(pool.volumes, "volume")) }
-                @if let Some(percent) = pool.room.committed_percent { " " span.muted { "(" (percent) " % of the space is provisioned)" } }
-            },
-        ),
-        ("Default policy", html! { (pool.policy.as_deref().unwrap_or("none")) }),
-        ("Encryption", html! { @if pool.encrypt { "required for all volumes" } @else { "not required" } }),
-        ("Rebuild", html! { (rebuild.as_deref().unwrap_or("manual")) }),
-    ];
-    all.extend(pool.rebuild_priority.as_ref().map(|priority| ("Rebuild priority", html! { (priority) " first" })));
-    all.extend((!pool.away.is_empty()).then(|| ("Offline", html! { (pool.away.join(", ")) })));
+    let facts = html! { dl.facts {
+        (fact("Scheme", html! { (words::scheme(pool.scheme)) @if let Some(zones) = pool.zones_in_text() { ": " (zones) } }))
+        (fact("Disk class", pool.classes_in_text()))
+        (fact("Survives", survives))
+        (fact("Volumes", html! {
+            a href=(route!("/volumes?q={}", pool.name)) { (counted(pool.volumes, "volume")) }
+            @if let Some(percent) = pool.room.committed_percent { " " span.muted { "(" (percent) " % of the space is provisioned)" } }
+        }))
+        (fact("Default policy", pool.policy.as_deref().unwrap_or("none")))
+        (fact("Encryption", if pool.encrypt { "required for all volumes" } else { "not required" }))
+        (fact("Rebuild", rebuild.as_deref().unwrap_or("manual")))
+        @if let Some(priority) = &pool.rebuild_priority { (fact("Rebuild priority", format!("{priority} first"))) }
+        @if !pool.away.is_empty() { (fact("Offline", pool.away.join(", "))) }
+    } };
     let own = problems::of(&cx.status, ObjectKind::Pool, &pool.name);
     let body = html! {
-        div.halves { (facts(&all)) div.pad { (capacity::render(cx, pool)) } }
+        div.halves { (facts) div.pad { (capacity::render(cx, pool)) } }
         @if !own.is_empty() { div.below { (problems::list(cx, own)) } }
     };
-    card(
-        &format!("pool-{}", pool.name),
-        &if is_in_list { format!("Pool {}", pool.name) } else { "Details".to_owned() },
-        tools,
-        body,
-    )
+    let title = if is_in_list { format!("Pool {}", pool.name) } else { "Details".to_owned() };
+    card(&format!("pool-{}", pool.name), &title, tools, body)
 }
 
 fn classes(all: &[ClassStatus]) -> Markup {
@@ -96,7 +79,7 @@ fn classes(all: &[ClassStatus]) -> Markup {
             tr data-key=(class.name) {
                 td { (class.name) }
                 td { (class.devices) " on " (counted(class.nodes, "node")) }
-                td { (words::bytes(class.used)) " of " (words::bytes(Some(class.capacity))) }
+                td { (words::bytes(class.used)) " of " (words::bytes(class.capacity)) }
                 td { @if class.pools.is_empty() { "none" } @else { (class.pools.join(", ")) } }
             }
         }
@@ -107,18 +90,14 @@ fn classes(all: &[ClassStatus]) -> Markup {
 
 fn policies(cx: &Context) -> Markup {
     if cx.policies.is_empty() {
-        return empty(
-            "No policies",
-            "A policy sets the pool, I/O limits and compression of many volumes at once.",
-            html! {},
-        );
+        return empty("No policies", "A policy sets the pool, I/O limits and compression of many volumes at once.");
     }
     let rows = html! {
         @for policy in &cx.policies {
             @let subject = &[("of-policy", policy.name.as_str())];
             tr data-key=(policy.name) {
                 th scope="row" { (policy.name) }
-                td { (words::capitalized(&words::terms(&policy.terms))) }
+                td { (words::capitalized(&policy.terms.to_string())) }
                 td.number { (policy.volumes.len()) }
                 td.wide { @if policy.pools.is_empty() { "–" } @else { (policy.pools.join(", ")) } }
                 td.actions { (actions::CHANGE_POLICY.in_row(cx, "Change", subject)) (actions::DELETE_POLICY.in_row(cx, "Delete", subject)) }
@@ -154,7 +133,7 @@ fn compliance(cx: &Context) -> Markup {
     let tone = open.first().map_or(Tone::Good, |one| states::compliance(one.state).0);
     let summary = html! { @if total > 0 { (badge((tone, &format!("{} of {total} compliant", total - open.len())))) } };
     let body = match (total, open.len()) {
-        (0, _) => empty("No volumes", "Volumes that do not meet their pool or policy appear here.", html! {}),
+        (0, _) => empty("No volumes", "Volumes that do not meet their pool or policy appear here."),
         (_, 0) => html! { p.pad.muted { "Every volume meets the requirements of its pool and its policy." } },
         _ => {
             html! { (table("Compliance", &[("Volume", ""), ("State", ""), ("Policy", "wide"), ("Reason", "")], rows)) (pager) }

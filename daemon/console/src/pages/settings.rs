@@ -2,8 +2,8 @@
 
 use crate::actions::{notifications, settings as actions};
 use crate::context::Context;
-use crate::view::layout::{Page, Section};
-use crate::view::widgets::{Tone, badge, card, empty, facts, kept, loaded, table, with_actions};
+use crate::view::layout::Page;
+use crate::view::widgets::{Tone, badge, card, empty, fact, kept, loaded, table, with_actions};
 use crate::view::words;
 use maud::{Markup, html};
 use xsan_api::{KeyStatus, MuteInfo, NotificationTargetInfo, Reservable, Role, UpgradeStatus};
@@ -16,17 +16,11 @@ pub(super) async fn page(cx: &Context) -> Page {
     };
     let upgrade = loaded(&cx.client.upgrade_status().await, |status| upgrade(cx, status));
     let general = loaded(&cx.client.reservable().await, |Reservable { iops, reserved_iops }| {
-        facts(&[
-            ("Cluster ID", html! { code { (cx.status.cluster) } }),
-            (
-                "Reservable IOPS",
-                html! { (words::count(*iops)) "; policies reserve " (words::count(*reserved_iops)) " " (actions::RESERVABLE.in_row(cx, "Change", &[])) },
-            ),
-            (
-                "Other settings",
-                html! { "See " a href="/pools" { "pools and policies" } ". Those of a host are in its " code { "xsan.toml" } "." },
-            ),
-        ])
+        html! { dl.facts {
+            (fact("Cluster ID", html! { code { (cx.status.cluster) } }))
+            (fact("Reservable IOPS", html! { (words::count(*iops)) "; policies reserve " (words::count(*reserved_iops)) " " (actions::RESERVABLE.in_row(cx, "Change", &[])) }))
+            (fact("Other settings", html! { "See " a href="/pools" { "pools and policies" } ". Those of a host are in its " code { "xsan.toml" } "." }))
+        } }
     });
     let targets = match cx.caller.role {
         Role::Admin => loaded(&cx.client.list_notification_targets().await, |all| targets(cx, all)),
@@ -39,17 +33,12 @@ pub(super) async fn page(cx: &Context) -> Page {
         (card("keys", "Encryption key", html! {}, keys))
         (card("upgrade", "Releases and upgrade", html! {}, upgrade))
     };
-    Page {
-        section: Section::Settings,
-        title: "Settings".to_owned(),
-        tools: actions::SUPPORT_BUNDLE.button(cx, &[]),
-        body,
-    }
+    Page { title: "Settings".to_owned(), tools: actions::SUPPORT_BUNDLE.button(cx, &[]), body }
 }
 
 fn targets(cx: &Context, targets: &[NotificationTargetInfo]) -> Markup {
     if targets.is_empty() {
-        return empty("Nobody is told of a failure", "Add a target for mail, a chat or a webhook.", html! {});
+        return empty("Nobody is told of a failure", "Add a target for mail, a chat or a webhook.");
     }
     let rows = html! {
         @for target in targets { tr data-key=(target.name) {
@@ -84,13 +73,6 @@ fn keys(cx: &Context, status: &KeyStatus) -> Markup {
         Some(key) => { code { (key) } " " (actions::ROTATE_KEY.in_row(cx, "Rotate", &[])) },
         None => "none yet; it is chosen when encryption is first used",
     } };
-    let mut all = vec![
-        ("Cluster key", current),
-        ("Encrypted", html! { (xsan_api::text::counted(status.encrypted_volumes, "volume")) }),
-    ];
-    all.extend(
-        (!status.retiring.is_empty()).then(|| ("Still needed", html! { code { (status.retiring.join(", ")) } })),
-    );
     let rows = html! {
         @for host in &status.hosts { tr {
             th scope="row" { (host.node) }
@@ -102,7 +84,11 @@ fn keys(cx: &Context, status: &KeyStatus) -> Markup {
         } }
     };
     html! {
-        (facts(&all))
+        dl.facts {
+            (fact("Cluster key", current))
+            (fact("Encrypted", xsan_api::text::counted(status.encrypted_volumes, "volume")))
+            @if !status.retiring.is_empty() { (fact("Still needed", html! { code { (status.retiring.join(", ")) } })) }
+        }
         (table("Keys", &[("Node", ""), ("Keys", ""), ("State", "")], rows))
         p.foot.muted.small { "As of " (words::date(cx.now_millis)) ". Reload the page to check again." }
     }
@@ -132,7 +118,10 @@ fn upgrade(cx: &Context, status: &UpgradeStatus) -> Markup {
         false => actions::HOLD.button(cx, &[]),
     };
     html! {
-        (facts(&[("State", html! { (state) }), ("Feature version", html! { (status.feature_version) @if status.held { ", held so that hosts can be downgraded" } })]))
+        dl.facts {
+            (fact("State", state))
+            (fact("Feature version", html! { (status.feature_version) @if status.held { ", held so that hosts can be downgraded" } }))
+        }
         (table("Releases", &[("Node", ""), ("Release", ""), ("Supports feature version", "")], rows))
         div.foot.tools { (action) }
     }

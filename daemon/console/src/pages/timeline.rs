@@ -8,9 +8,8 @@ use futures::future::{join, join_all};
 use maud::{Markup, html};
 use std::cmp::Reverse;
 use std::time::Duration;
-use xsan_api::BackupQuery;
 use xsan_api::text::{counted, exact_duration, in_words};
-use xsan_api::{BackupInfo, SnapshotInfo, VolumeBackup, VolumeBackups, VolumeInfo};
+use xsan_api::{BackupInfo, BackupQuery, SnapshotInfo, VolumeBackup, VolumeBackups, VolumeInfo};
 use xsan_types::format_bytes;
 
 /// A slow repository must not delay the page. A later refresh shows its backups.
@@ -80,7 +79,7 @@ pub(super) fn timeline(cx: &Context, volume: &VolumeInfo, snapshots: &[SnapshotI
     let columns = [("Name", ""), ("Kind", ""), ("Created", ""), ("Notes", "wide"), ("Actions", "actions")];
     html! {
         @if points.is_empty() {
-            (empty("No snapshots or backups", "A snapshot lets you roll the volume back or clone it.", html! {}))
+            (empty("No snapshots or backups", "A snapshot lets you roll the volume back or clone it."))
         } @else {
             (axis(&points, cx.now_millis))
             (table("Snapshots and backups", &columns, html! { @for (at, point) in page { (row(cx, *at, point)) } }))

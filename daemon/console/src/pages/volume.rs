@@ -4,8 +4,8 @@ use super::timeline::{all_backups, timeline};
 use super::{access, history, jobs, placement, problems};
 use crate::actions::{self, settings, snapshots, volume_settings, volumes};
 use crate::context::Context;
-use crate::view::layout::{Page, Section};
-use crate::view::widgets::{Tone, badge, bar, card, empty, facts};
+use crate::view::layout::Page;
+use crate::view::widgets::{Tone, badge, bar, card, empty, fact, prompt};
 use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
@@ -74,67 +74,47 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
             (card("libvirt", "How to connect", volume_settings::SET_ADDRESS.in_row(cx, "Service address", subject), connection))
         }
     };
-    Ok(Page { section: Section::Volumes, title: name.to_owned(), tools, body })
+    Ok(Page { title: name.to_owned(), tools, body })
 }
 
 fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity: &VolumeActivity) -> Markup {
     let compliance = Compliance::of(volume, &cx.status, &cx.policies);
     let scheme = cx.status.pool(&volume.pool).map(|pool| words::scheme(pool.scheme)).unwrap_or_default();
-    let mut all = vec![
-        ("Size", html! { (format_bytes(volume.size)) }),
-        (
-            "Live data",
-            html! { @if volume.live_bytes > Some(0) { "at most " } (words::bytes(volume.live_bytes)) @if let Some(quota) = volume.quota_bytes { " of a quota of " (format_bytes(quota)) } },
-        ),
-        ("Pool", html! { a href={ "/pools/" (volume.pool) } { (volume.pool) } " " span.muted { (scheme) } }),
-        ("Policy", html! { (volume.policy.as_deref().unwrap_or("none")) }),
-        (
-            "Compliance",
-            html! {
-                (badge(states::compliance(compliance.state)))
-                @if let Some(reason) = &compliance.reason { p.muted.small { (words::sentence(reason)) } }
-            },
-        ),
-        ("Encryption", html! { (words::prose(&volume.encryption.to_string())) }),
-        ("Clients", clients(volume, activity)),
-    ];
-    if let Some(source) = &volume.source {
-        let (done, total) = (format_bytes(source.done_bytes), format_bytes(source.total_bytes));
-        let location = source.location.as_deref().unwrap_or("a backup");
-        all.push(("Source", html! { (location) p.muted.small { (done) " of " (total) " copied" } }));
-    }
-    if let percent @ 1.. = volume.space_reservation_percent {
-        let bytes = format_bytes(volume.space_reservation_bytes);
-        all.push(("Reserved space", html! { (bytes) " (" (percent) " % of its size)" }));
-    }
-    if let Some(bytes) = volume.single_copy_bytes.filter(|bytes| *bytes > 0) {
-        all.push(("Without redundancy", html! { (xsan_types::format_bytes(bytes)) }));
-    }
-    if let Some(engine) = volume.engine.as_ref().filter(|engine| engine.copied_bytes > 0) {
-        all.push(("Cleaning", html! { (engine.cleaning_in_text()) }));
-    }
-    if !volume.mapped_devices.is_empty() {
-        all.push(("Mapped devices", html! { @for device in &volume.mapped_devices { p { (device) } } }));
-    }
-    let node = volume.node.as_deref().and_then(|name| cx.status.node(name).ok());
-    all.extend(node.map(|node| {
-        (
-            "Served by",
-            html! { a href=(route!("/hosts/{}", node.name)) { (node.name) } @if node.host != node.name { " " span.muted { "on " (node.host) } } },
-        )
-    }));
-    all.extend(volume.address.as_ref().map(|it| {
-        let place = it.node.as_ref().map_or_else(|| "not active".to_owned(), |node| format!("on {node}"));
-        ("Service address", html! { (it.address) " " span.muted { (place) } })
-    }));
-    let labels = &summary.labels;
-    all.extend(summary.tenant.as_ref().map(|tenant| ("Tenant", html! { (tenant) })));
-    all.extend((!labels.description.is_empty()).then(|| ("Description", html! { (labels.description) })));
-    all.extend(
-        (!labels.labels.is_empty())
-            .then(|| ("Labels", html! { @for pair in labels.pairs() { p { code { (pair) } } } })),
-    );
-    facts(&all)
+    let (labels, node) = (&summary.labels, volume.node.as_deref().and_then(|name| cx.status.node(name).ok()));
+    html! { dl.facts {
+        (fact("Size", format_bytes(volume.size)))
+        (fact("Live data", html! {
+            @if volume.live_bytes > Some(0) { "at most " } (words::bytes(volume.live_bytes))
+            @if let Some(quota) = volume.quota_bytes { " of a quota of " (format_bytes(quota)) }
+        }))
+        (fact("Pool", html! { a href={ "/pools/" (volume.pool) } { (volume.pool) } " " span.muted { (scheme) } }))
+        (fact("Policy", volume.policy.as_deref().unwrap_or("none")))
+        (fact("Compliance", html! {
+            (badge(states::compliance(compliance.state)))
+            @if let Some(reason) = &compliance.reason { p.muted.small { (words::sentence(reason)) } }
+        }))
+        (fact("Encryption", words::prose(&volume.encryption.to_string())))
+        (fact("Clients", clients(volume, activity)))
+        @if let Some(source) = &volume.source { (fact("Source", html! {
+            (source.location.as_deref().unwrap_or("a backup"))
+            p.muted.small { (format_bytes(source.done_bytes)) " of " (format_bytes(source.total_bytes)) " copied" }
+        })) }
+        @if let percent @ 1.. = volume.space_reservation_percent {
+            (fact("Reserved space", format!("{} ({percent} % of its size)", format_bytes(volume.space_reservation_bytes))))
+        }
+        @if let Some(bytes @ 1..) = volume.single_copy_bytes { (fact("Without redundancy", format_bytes(bytes))) }
+        @if let Some(engine) = volume.engine.as_ref().filter(|it| it.copied_bytes > 0) { (fact("Cleaning", engine.cleaning_in_text())) }
+        @if !volume.mapped_devices.is_empty() { (fact("Mapped devices", html! { @for device in &volume.mapped_devices { p { (device) } } })) }
+        @if let Some(node) = node { (fact("Served by", html! {
+            a href=(route!("/hosts/{}", node.name)) { (node.name) } @if node.host != node.name { " " span.muted { "on " (node.host) } }
+        })) }
+        @if let Some(it) = &volume.address { (fact("Service address", html! {
+            (it.address) " " span.muted { @if let Some(node) = &it.node { "on " (node) } @else { "not active" } }
+        })) }
+        @if let Some(tenant) = &summary.tenant { (fact("Tenant", tenant)) }
+        @if !labels.description.is_empty() { (fact("Description", &labels.description)) }
+        @if !labels.labels.is_empty() { (fact("Labels", html! { @for pair in labels.pairs() { p { code { (pair) } } } })) }
+    } }
 }
 
 fn clients(volume: &VolumeInfo, activity: &VolumeActivity) -> Markup {
@@ -156,12 +136,12 @@ fn clients(volume: &VolumeInfo, activity: &VolumeActivity) -> Markup {
 
 fn latency(activity: &VolumeActivity) -> Markup {
     let Some(latency) = &activity.latency else {
-        return empty("Measuring", "The first figures need a few seconds.", html! {});
+        return empty("Measuring", "The first figures need a few seconds.");
     };
     let period = in_words(activity.measured_millis.div_ceil(1000));
     let findings = html! { @for finding in &latency.findings { p.small { (words::sentence(finding)) } } };
     if latency.reads == 0 && latency.writes == 0 {
-        return empty("No completed requests", &format!("Measured over the last {period}."), findings);
+        return prompt("No completed requests", &format!("Measured over the last {period}."), findings);
     }
     let parts: Vec<_> = ["snapshots", "live", "garbage", "trash"].into_iter().zip(latency.write_parts()).collect();
     let amounts: Vec<_> = parts.iter().map(|(class, (_, micros))| (*class, *micros)).collect();

@@ -3,8 +3,8 @@
 use crate::actions::{self, selection, volumes};
 use crate::context::Context;
 use crate::fields::address;
-use crate::view::layout::{Page, Section};
-use crate::view::widgets::{badge, empty, paged, table, table_with, tabs};
+use crate::view::layout::Page;
+use crate::view::widgets::{badge, empty, paged, prompt, table, table_with, tabs};
 use crate::view::{states, words};
 use maud::{Markup, html};
 use std::cmp::Ordering;
@@ -34,7 +34,6 @@ const COLUMNS: [Column; 9] = [
 fn frame(cx: &Context, is_trash: bool, tools: Markup, content: Markup) -> Page {
     let views = tabs("Views", &[("Active", "/volumes", !is_trash), ("Trash", "/trash", is_trash)]);
     Page {
-        section: Section::Volumes,
         title: if is_trash { "Deleted volumes" } else { "Volumes" }.to_owned(),
         tools: volumes::CREATE.primary(cx, &[]),
         body: html! { section #list .card { div.card-head { (views) div.tools { (tools) } } (content) } },
@@ -80,12 +79,12 @@ pub(super) fn list(cx: &Context) -> Page {
         }
     };
     let content = if cx.status.pools.is_empty() {
-        empty("No volumes yet", "Volumes need a pool.", actions::pools::CREATE.button(cx, &[]))
+        prompt("No volumes yet", "Volumes need a pool.", actions::pools::CREATE.button(cx, &[]))
     } else if cx.status.volumes.is_empty() {
         let text = "A volume is a virtual disk for a guest. To start from a disk image, run `xsan volume import`.";
-        empty("No volumes yet", text, volumes::CREATE.button(cx, &[]))
+        prompt("No volumes yet", text, volumes::CREATE.button(cx, &[]))
     } else if shown.is_empty() {
-        empty("No volume matches", "The search covers names, labels, pools, policies and states.", html! {})
+        empty("No volume matches", "The search covers names, labels, pools, policies and states.")
     } else {
         let actions = [
             actions::snapshots::CREATE_SEVERAL,
@@ -160,7 +159,7 @@ pub(super) async fn trash(cx: &Context) -> Result<Page, ClientError> {
     ];
     let text = "A deleted volume can be restored for one day, or until its pool runs low on free space.";
     let content = html! {
-        @if trashed.is_empty() { (empty("The trash is empty", text, html! {})) }
+        @if trashed.is_empty() { (empty("The trash is empty", text)) }
         @else { (table("Deleted volumes", &columns, rows)) (pager) p.foot.muted.small { (text) } }
     };
     Ok(frame(cx, true, html! {}, content))

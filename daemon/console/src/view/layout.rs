@@ -33,6 +33,15 @@ const NAVIGATION: [(Section, &str, &str, &str); 9] = [
 ];
 
 impl Section {
+    /// The section of the page at `path`.
+    pub(crate) fn of(path: &str) -> Self {
+        match path.split('/').nth(1).unwrap_or_default() {
+            "trash" => Self::Volumes,
+            "audit" => Self::Logs,
+            first => NAVIGATION.iter().find(|entry| entry.2[1..] == *first).map_or(Self::Overview, |entry| entry.0),
+        }
+    }
+
     /// The address of its first page.
     pub(crate) fn path(self) -> &'static str {
         NAVIGATION.iter().find(|entry| entry.0 == self).map_or("/", |entry| entry.2)
@@ -41,7 +50,6 @@ impl Section {
 
 /// The content of a page.
 pub(crate) struct Page {
-    pub section: Section,
     pub title: String,
     /// Next to the title: a state, and the buttons of actions.
     pub tools: Markup,
@@ -81,7 +89,7 @@ pub(crate) fn plain(title: &str, body: Markup) -> Markup {
 }
 
 /// A page of a session. The script refreshes the elements that have `data-refresh`.
-pub(crate) fn framed(cx: &Context, page: &Page, notice: Option<&Notice>) -> Markup {
+pub(crate) fn framed(cx: &Context, current: Section, page: &Page, notice: Option<&Notice>) -> Markup {
     let (health, lacks_quorum) = (states::cluster(cx), !cx.has_quorum);
     let as_of = words::date(cx.now_millis.saturating_sub(cx.age_millis));
     let disconnected = html! {
@@ -99,7 +107,7 @@ pub(crate) fn framed(cx: &Context, page: &Page, notice: Option<&Notice>) -> Mark
             nav aria-label="Sections" {
                 @for (section, label, href, path) in NAVIGATION {
                     @if section != Section::Access || cx.caller.role == xsan_api::Role::Admin {
-                        a href=(href) aria-current=[(section == page.section).then_some("page")] { (icon(path)) (label) }
+                        a href=(href) aria-current=[(section == current).then_some("page")] { (icon(path)) (label) }
                     }
                 }
             }

@@ -2,7 +2,7 @@
 
 use super::words::sentence;
 use crate::fields::address;
-use maud::{Markup, html};
+use maud::{Markup, Render, html};
 use xsan_api::client::ClientError;
 
 /// How good a state is. Each tone has its own symbol, so that colour is never the only cue.
@@ -89,7 +89,12 @@ pub(crate) fn with_actions<'a>(headings: &[&'a str]) -> Vec<(&'a str, &'a str)> 
 }
 
 /// What a list shows while it has no entries.
-pub(crate) fn empty(title: &str, text: &str, action: Markup) -> Markup {
+pub(crate) fn empty(title: &str, text: &str) -> Markup {
+    prompt(title, text, html! {})
+}
+
+/// The same with what the user can do about it.
+pub(crate) fn prompt(title: &str, text: &str, action: Markup) -> Markup {
     html! { div.empty { p { strong { (title) } } p.muted { (super::words::prose(text)) } (action) } }
 }
 
@@ -107,9 +112,9 @@ pub(crate) fn table_with(label: &str, head: Markup, rows: Markup) -> Markup {
     html! { div.scroll role="region" aria-label=(label) tabindex="0" { table { thead { tr { (head) } } tbody { (rows) } } } }
 }
 
-/// Labelled values.
-pub(crate) fn facts(facts: &[(&str, Markup)]) -> Markup {
-    html! { dl.facts { @for (label, value) in facts { div data-key=(label) { dt { (label) } dd { (value) } } } } }
+/// A labelled value in a `dl.facts`.
+pub(crate) fn fact(label: &str, value: impl Render) -> Markup {
+    html! { div data-key=(label) { dt { (label) } dd { (value) } } }
 }
 
 /// A stacked bar of classes and amounts. The figures must also appear as text.

@@ -1,9 +1,8 @@
 //! Numbers, times and messages as text.
 
 use maud::{Markup, html};
-use xsan_api::PolicyTerms;
 pub(crate) use xsan_api::text::capitalized;
-use xsan_api::text::{exact_duration, in_words, time_of};
+use xsan_api::text::{in_words, time_of};
 use xsan_types::{Scheme, format_bytes};
 
 /// A size that may be unknown.
@@ -48,23 +47,6 @@ pub(crate) fn scheme(scheme: Scheme) -> String {
 /// The start of a device's ID, which commands also accept.
 pub(crate) fn device(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
-}
-
-/// The settings of a policy.
-pub(crate) fn terms(terms: &PolicyTerms) -> String {
-    let all = [
-        terms.pool.as_ref().map(|pool| format!("pool {pool}")),
-        terms.min_iops.map(|iops| format!("{iops} IOPS reserved")),
-        terms.space_reservation_percent.map(|percent| format!("{percent} % of the size reserved")),
-        terms.max_iops.map(|iops| format!("at most {iops} IOPS")),
-        terms.max_bandwidth.map(|bytes| format!("at most {}", rate(bytes))),
-        terms.burst_seconds.map(|seconds| format!("bursts of {}", exact_duration(seconds))),
-        terms.ack.as_ref().map(|ack| format!("acknowledged when {ack}")),
-        terms.compress.filter(|is_on| *is_on).map(|_| "compressed".to_owned()),
-        terms.encrypt.filter(|is_on| *is_on).map(|_| "encrypted".to_owned()),
-    ];
-    let set: Vec<String> = all.into_iter().flatten().collect();
-    if set.is_empty() { "none".to_owned() } else { set.join(", ") }
 }
 
 /// `2026-01-31 23:59:00 UTC`.

@@ -1,7 +1,7 @@
 //! `xsan backup create`.
 
 use super::list::BackupInfo;
-use super::observer;
+use super::observed;
 use super::place::Repository;
 use crate::commands::arguments::{name, name_or_snapshot};
 use crate::commands::image::unless_interrupted;
@@ -48,17 +48,15 @@ struct Created {
 }
 
 pub(super) async fn create(client: &Client, args: CreateArgs, output: Output) -> Result<(), Failure> {
-    let CreateArgs { volume, with, to } = args;
+    let CreateArgs { volume, with, mut to } = args;
     let (volume, snapshot) = volume.split_once('@').map_or((&*volume, None), |(volume, name)| (volume, Some(name)));
     let volumes = std::iter::once(volume.to_owned()).chain(with).collect();
     let options =
         CreateOptions { volumes, snapshot: snapshot.map(str::to_owned), whole: to.whole, allow_plain: to.allow_plain };
-    let (progress, observer) = observer();
-    let creating = async {
-        let location = to.repository.locate().await?;
-        Ok(xsan_backup_client::create(client, &location, &options, &observer).await?)
-    };
-    let backups = unless_interrupted(progress.during(creating)).await?;
+    let creating = observed(async |observer| {
+        Ok(xsan_backup_client::create(client, &to.repository.locate(Some(client)).await?, &options, observer).await?)
+    });
+    let backups = unless_interrupted(creating).await?;
     let mut infos = backups.iter().map(|backup| BackupInfo::of(backup, &Locks::new()));
     let created = Created { first: infos.next().unwrap_or_default(), with: infos.collect() };
     let place = to.repository.place()?;

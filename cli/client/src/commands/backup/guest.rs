@@ -2,9 +2,9 @@
 
 use super::create::{Destination, print};
 use super::list::{GuestInfo, consistency};
-use super::observer;
 use super::place::Repository;
 use super::restore::{Origin, restore_all};
+use super::{observed, observer};
 use crate::commands::image::unless_interrupted;
 use crate::commands::{Failure, Output, output, refused};
 use crate::signals::Signals;
@@ -98,14 +98,8 @@ pub(in crate::commands) async fn run_guest(
     output: Output,
 ) -> Result<(), Failure> {
     match command {
-        GuestCommand::Backup(mut args) => {
-            args.to.repository.resolve(client.as_ref().ok()).await?;
-            back_up(&client?, args, output).await
-        }
-        GuestCommand::Restore(mut args) => {
-            args.from.repository.resolve(client.as_ref().ok()).await?;
-            restore(&client?, args, output).await
-        }
+        GuestCommand::Backup(args) => back_up(&client?, args, output).await,
+        GuestCommand::Restore(args) => restore(&client?, args, output).await,
         GuestCommand::HoldFrozen { domain, node_dir } => {
             let (env, mut signals) = (os::OsRuntime::current(), Signals::new()?);
             match node_dir {
@@ -145,7 +139,7 @@ async fn thaw_abandoned(node_dir: &Path) -> Result<(), Failure> {
 }
 
 async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<(), Failure> {
-    let BackupArgs { domain, to, require_freeze, no_freeze } = args;
+    let BackupArgs { domain, mut to, require_freeze, no_freeze } = args;
     let freeze = match (require_freeze, no_freeze) {
         (true, _) => Freeze::Required,
         (_, true) => Freeze::Never,
@@ -155,13 +149,11 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
     let node_dir = xsan_virt::disk::node_dir(&client.status().await?).ok();
     let node_dir = node_dir.filter(|dir| tempfile::tempfile_in(dir).is_ok());
     let mut freezer = Freezer::of_this_program(os::OsRuntime::current(), &domain, node_dir);
-    let (options, (progress, observer)) =
-        (GuestOptions { domain, freeze, whole: to.whole, allow_plain: to.allow_plain }, observer());
-    let working = async {
-        let location = to.repository.locate().await?;
-        Ok(back_up_guest(client, &location, &options, &mut freezer, &observer).await?)
-    };
-    let result = unless_interrupted(progress.during(working)).await;
+    let options = GuestOptions { domain, freeze, whole: to.whole, allow_plain: to.allow_plain };
+    let working = observed(async |observer| {
+        Ok(back_up_guest(client, &to.repository.locate(Some(client)).await?, &options, &mut freezer, observer).await?)
+    });
+    let result = unless_interrupted(working).await;
     freezer.thaw().await?;
     let ((guest, backups), place) = (result?, to.repository.place()?);
     output::show(output, &GuestInfo::of(&guest), || {
@@ -173,7 +165,7 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
 }
 
 async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Result<(), Failure> {
-    let (store, catalog) = args.from.repository.read().await?;
+    let (store, catalog) = args.from.repository.read(Some(client)).await?;
     let (guest, status) = (catalog.guest_to_restore(&args.backup)?, client.status().await?);
     let (id, backups) = (short_id(guest.id), disk_backups(&store, &catalog, guest)?);
     if guest.name == args.backup {
@@ -192,7 +184,7 @@ async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Resu
     }
     let file = args.xml.as_deref().map(create_beside).transpose()?;
     let volumes = restore_disks(client, &store, &backups, &new.volumes, &args.from).await?;
-    let definition = new.definition(client, &observer().1).await.map_err(|error| {
+    let definition = new.definition(client, &observer()).await.map_err(|error| {
         let definition = store.commands.definition(&id);
         Failure::from(error).and(&format!("the volumes are restored, and `{definition}` prints the stored definition"))
     })?;
@@ -209,15 +201,13 @@ async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Resu
         }
     };
     defined.map_err(|error| error.and(&keep_definition(&new, &definition)))?;
-    new.warnings.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
+    new.warnings.iter().for_each(|warning| output::warning!("{warning}"));
     let (made, list) = (time_of(guest.made_at), volumes.join(", "));
     let text = format!("backup {id} of guest {}, created {made}, restored to {list}\n{next}", guest.name);
-    let (id, xml) = (guest.id.to_string(), args.xml.as_ref().map(|path| path.display().to_string()));
-    output::done(
-        output,
-        &json!({ "id": id, "guest": guest.name, "name": new.name, "volumes": volumes, "xml": xml }),
-        &text,
-    );
+    let xml = args.xml.as_ref().map(|path| path.display().to_string());
+    let value =
+        json!({ "id": guest.id.to_string(), "guest": guest.name, "name": new.name, "volumes": volumes, "xml": xml });
+    output::done(output, &value, &text);
     Ok(())
 }
 
@@ -278,8 +268,12 @@ fn create_beside(path: &Path) -> Result<tempfile::NamedTempFile, Failure> {
     created.map_err(Failure::io(format!("cannot create {}", path.display())))
 }
 
-pub(super) async fn definition(args: DefinitionArgs, output: Output) -> Result<(), Failure> {
-    let catalog = args.repository.read().await?.1;
+pub(super) async fn definition(
+    client: Option<&Client>,
+    mut args: DefinitionArgs,
+    output: Output,
+) -> Result<(), Failure> {
+    let catalog = args.repository.read(client).await?.1;
     let guest = catalog.guest(&args.backup)?;
     let value = json!({ "id": guest.id.to_string(), "guest": guest.name, "xml": guest.definition });
     output::done(output, &value, guest.definition.trim_end());

@@ -5,6 +5,7 @@ use crate::commands::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_backup::{Backup, Consistency, GuestBackup, GuestDisk, List, Lock, LockMode, Locks, Platform};
 use xsan_backup_client::{Catalog, Commands, lock_mode, series, short_id};
@@ -142,10 +143,10 @@ pub(super) fn consistency(guest: &GuestBackup) -> &'static str {
     }
 }
 
-pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> {
-    let (store, mut catalog) = args.repository.read().await?;
+pub(super) async fn list(client: Option<&Client>, mut args: ListArgs, output: Output) -> Result<(), Failure> {
+    let (store, mut catalog) = args.repository.read(client).await?;
     catalog.add_missing(&store).await?;
-    store.lock_warnings().await.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
+    store.lock_warnings().await.iter().for_each(|warning| output::warning!("{warning}"));
     let locks = store.repository.locks(&catalog.guests.backups).await.map_err(|cause| store.error(&cause))?;
     let shown = Some(&locks).filter(|locks| !locks.is_empty());
     let has_guests = !catalog.guests.backups.is_empty() || !catalog.guests.damaged.is_empty();

@@ -8,6 +8,7 @@ use crate::commands::image::{Progress, unless_interrupted};
 use crate::commands::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
+use xsan_api::client::Client;
 use xsan_api::text::{exact_duration, in_words};
 use xsan_backup::{LockMode, LockPolicy};
 use xsan_backup_client::{Catalog, lock_mode, lock_policy};
@@ -53,8 +54,8 @@ struct Status {
     backups: Vec<BackupInfo>,
 }
 
-pub(super) async fn lock(args: LockArgs, output: Output) -> Result<(), Failure> {
-    let location = args.repository.locate().await?;
+pub(super) async fn lock(client: Option<&Client>, mut args: LockArgs, output: Output) -> Result<(), Failure> {
+    let location = args.repository.locate(client).await?;
     let mode = if args.governance { LockMode::Governance } else { LockMode::Compliance };
     let policy = args.period.map(|seconds| LockPolicy { mode, seconds });
     let store = match policy {
@@ -102,7 +103,7 @@ pub(super) async fn lock(args: LockArgs, output: Output) -> Result<(), Failure> 
         if policy.is_some() && catalog.list.backups.iter().any(|backup| !locks.contains_key(&backup.id)) {
             output::put(&format!("to lock the existing backups too, run `{} --renew`", store.commands.lock()));
         }
-        status.warnings.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
+        status.warnings.iter().for_each(|warning| output::warning!("{warning}"));
     });
     Ok(())
 }

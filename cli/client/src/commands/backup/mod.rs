@@ -79,42 +79,33 @@ The newest backup of each volume and guest is kept unless you specify its ID.")]
 /// `client`: of the cluster. Not all commands need one. `retention` is the rule of the daemon's schedules, which `prune` applies too.
 pub async fn run(
     client: Result<Client, Failure>,
-    mut command: BackupCommand,
+    command: BackupCommand,
     retention: Retention,
     output: Output,
 ) -> Result<(), Failure> {
-    let repository = match &mut command {
-        BackupCommand::Create(args) => Some(&mut args.to.repository),
-        BackupCommand::List(args) => Some(&mut args.repository),
-        BackupCommand::Verify(args) => Some(&mut args.repository),
-        BackupCommand::Restore(args) => Some(&mut args.from.repository),
-        BackupCommand::Definition(args) => Some(&mut args.repository),
-        BackupCommand::Serve(args) => Some(&mut args.repository),
-        BackupCommand::Lock(args) => Some(&mut args.repository),
-        BackupCommand::Prune(args) => Some(&mut args.repository),
-        BackupCommand::Repository(_) | BackupCommand::Schedule(_) => None,
-    };
-    if let Some(repository) = repository {
-        repository.resolve(client.as_ref().ok()).await?;
-    }
+    let cluster = client.as_ref().ok();
     match command {
         BackupCommand::Create(args) => create::create(&client?, args, output).await,
-        BackupCommand::List(args) => list::list(args, output).await,
-        BackupCommand::Verify(args) => verify::verify(client.ok(), args, output).await,
+        BackupCommand::List(args) => list::list(cluster, args, output).await,
+        BackupCommand::Verify(args) => verify::verify(cluster, args, output).await,
         BackupCommand::Restore(args) => restore::restore(&client?, args, output).await,
-        BackupCommand::Definition(args) => guest::definition(args, output).await,
-        BackupCommand::Serve(args) => serve::serve(args, output).await,
-        BackupCommand::Lock(args) => lock::lock(args, output).await,
-        BackupCommand::Prune(args) => prune::prune(args, retention, output).await,
+        BackupCommand::Definition(args) => guest::definition(cluster, args, output).await,
+        BackupCommand::Serve(args) => serve::serve(cluster, args, output).await,
+        BackupCommand::Lock(args) => lock::lock(cluster, args, output).await,
+        BackupCommand::Prune(args) => prune::prune(cluster, args, retention, output).await,
         BackupCommand::Repository(command) => super::repository::run(&client?, command, output).await,
         BackupCommand::Schedule(command) => super::backup_schedule::run(&client?, command, output).await,
     }
 }
 
-/// A progress bar, and an observer that updates it and prints notices.
-pub(super) fn observer() -> (Arc<Progress>, Observer) {
+/// An observer that prints notices.
+pub(super) fn observer() -> Observer {
+    Observer::new(xsan_bench_client::progress::note)
+}
+
+/// Runs `work` with an observer that also shows its progress.
+async fn observed<T>(work: impl AsyncFnOnce(&Observer) -> Result<T, Failure>) -> Result<T, Failure> {
     let progress = Arc::new(Progress::new(0));
     let shown = Arc::clone(&progress);
-    let observer = Observer::new(xsan_bench_client::progress::note);
-    (progress, observer.with_progress(Arc::new(move |now| shown.set(now.done, now.total))))
+    progress.during(work(&observer().with_progress(Arc::new(move |now| shown.set(now.done, now.total))))).await
 }

@@ -22,32 +22,26 @@ pub(super) struct Repository {
 }
 
 impl Repository {
-    /// Replaces the name of a repository with its location, and with its key file unless one was specified.
-    pub(super) async fn resolve(&mut self, client: Option<&Client>) -> Result<(), Failure> {
-        let Some(client) = client else {
-            if self.place.parse::<Name>().is_ok() && !Path::new(&self.place).is_dir() {
-                output::remark("note: no cluster was found, so the name of a repository cannot be looked up");
-            }
-            return Ok(());
-        };
-        if let Some((place, key_file)) = named(client, &self.place).await? {
-            (self.place, self.key_file) = (place, self.key_file.take().or(key_file.map(PathBuf::from)));
-        }
-        Ok(())
-    }
-
     pub(super) fn place(&self) -> Result<Place, Failure> {
-        parse_place(&self.place).map_err(|error| Failure::Usage(error, None))
+        parse_place(&self.place).map_err(|error| Failure::usage(error, ""))
     }
 
-    pub(super) async fn locate(&self) -> Result<Location, Failure> {
+    /// Replaces the name of a repository with its location, and with its key file unless one was specified, and connects.
+    pub(super) async fn locate(&mut self, client: Option<&Client>) -> Result<Location, Failure> {
+        if let Some(client) = client
+            && let Some((place, key_file)) = named(client, &self.place).await?
+        {
+            (self.place, self.key_file) = (place, self.key_file.take().or(key_file.map(PathBuf::from)));
+        } else if client.is_none() && self.place.parse::<Name>().is_ok() && !Path::new(&self.place).is_dir() {
+            output::remark("note: no cluster was found, so the name of a repository cannot be looked up");
+        }
         let (env, key_file) = (os::OsRuntime::current(), self.key_file.as_deref());
         Ok(Location::connect(env, self.place()?, key_file.map(read_key).transpose()?).await?.with_key_file(key_file))
     }
 
     /// Opens it, and lists its backups.
-    pub(super) async fn read(&self) -> Result<(Store, Catalog), Failure> {
-        let store = self.locate().await?.open().await?;
+    pub(super) async fn read(&mut self, client: Option<&Client>) -> Result<(Store, Catalog), Failure> {
+        let store = self.locate(client).await?.open().await?;
         let catalog = Catalog::read(&store).await?;
         Ok((store, catalog))
     }

@@ -9,6 +9,7 @@ use clap::Args;
 use raft_meta::Schedule;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_backup::{Backup, BackupId, List, Pruned};
 use xsan_backup_client::{Commands, Prune, PruneOptions, Retain};
@@ -57,8 +58,13 @@ struct Done {
     damaged: Vec<String>,
 }
 
-pub(super) async fn prune(args: PruneArgs, retention: Retention, output: Output) -> Result<(), Failure> {
-    let store = args.repository.locate().await?.open().await?;
+pub(super) async fn prune(
+    client: Option<&Client>,
+    mut args: PruneArgs,
+    retention: Retention,
+    output: Output,
+) -> Result<(), Failure> {
+    let store = args.repository.locate(client).await?.open().await?;
     let filter = |backup: &Backup| args.volume.as_ref().is_none_or(|name| backup.name == *name);
     let retain = rule(&args).map(|rule| move |made| retention(&rule, made));
     let retain = retain.as_ref().map(|retain| retain as Retain<'_>);
@@ -114,14 +120,14 @@ fn warn_of_damage(staying: &[&Backup], list: &List, commands: &Commands) -> Vec<
         staying.iter().partition(|backup| list.marked.contains_key(&backup.id));
     if !damaged.is_empty() {
         let text = format!("{} of the remaining backups are damaged and do not count towards retention", damaged.len());
-        output::remark(&format!("warning: {text}; `{}` shows details", commands.verify()));
+        output::warning!("{text}; `{}` shows details", commands.verify());
     }
     let volume = |backup: &&Backup| (backup.cluster, backup.volume);
     let sound: BTreeSet<_> = sound.iter().map(volume).collect();
     let lost = damaged.iter().filter(|backup| !sound.contains(&volume(backup)));
     for name in lost.map(|backup| &backup.name).collect::<BTreeSet<_>>() {
         let create = commands.create(name);
-        output::remark(&format!("warning: volume {name} has no intact backup; run `{create}`"));
+        output::warning!("volume {name} has no intact backup; run `{create}`");
     }
     damaged.iter().map(|backup| backup.id.to_string()).collect()
 }

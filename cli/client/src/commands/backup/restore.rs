@@ -1,6 +1,6 @@
 //! `xsan backup restore`.
 
-use super::observer;
+use super::observed;
 use super::place::Repository;
 use crate::commands::arguments::name;
 use crate::commands::image::{NewVolume, unless_interrupted};
@@ -42,8 +42,8 @@ pub(super) struct Origin {
     allow_plain: bool,
 }
 
-pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
-    let (store, catalog) = args.from.repository.read().await?;
+pub(super) async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Result<(), Failure> {
+    let (store, catalog) = args.from.repository.read(Some(client)).await?;
     let backup = catalog.volume_to_restore(&args.backup)?;
     if backup.name == args.backup {
         catalog.check_newest(&store, backup.id).await?;
@@ -67,7 +67,7 @@ pub(super) async fn restore_all(
     if from.instant {
         return restore_instantly(client, store, backups, from).await;
     }
-    let (mut restores, (progress, observer)) = (Vec::new(), observer());
+    let mut restores = Vec::new();
     let mut result = async {
         for (backup, name) in backups {
             restores.push(Restore::create(client, backup, name, from.new.clone().into()).await?);
@@ -75,9 +75,9 @@ pub(super) async fn restore_all(
         if !from.allow_plain {
             refuse_plain_copies(&client.status().await?, backups)?;
         }
-        unless_interrupted(progress.during(async {
+        unless_interrupted(observed(async |observer| {
             for restore in &mut restores {
-                restore.fill(store, from.skip_damaged, &observer).await?;
+                restore.fill(store, from.skip_damaged, observer).await?;
             }
             Ok(Restore::finish(&mut restores).await?)
         }))
@@ -132,9 +132,9 @@ fn refuse_plain_copies(status: &ClusterStatus, backups: &[(&Backup, String)]) ->
             // The backup is of an earlier release, and its volume is gone.
             (None, None) => "may have been",
         };
-        return Err(Failure::Usage(
+        return Err(Failure::usage(
             format!("volume {original} {was} encrypted, but the new volume {name} would not be"),
-            Some("choose a --pool or --policy that encrypts, or pass --allow-plain".into()),
+            "choose a --pool or --policy that encrypts, or pass --allow-plain",
         ));
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! `xsan backup verify`.
 
-use super::observer;
+use super::observed;
 use super::place::Repository;
 use crate::commands::output::{self, line};
 use crate::commands::{Failure, Output};
@@ -67,8 +67,8 @@ struct DamagedGuest {
     damage: String,
 }
 
-pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Output) -> Result<(), Failure> {
-    let (store, mut catalog) = args.repository.read().await?;
+pub(super) async fn verify(client: Option<&Client>, mut args: VerifyArgs, output: Output) -> Result<(), Failure> {
+    let (store, mut catalog) = args.repository.read(client).await?;
     let (mut volumes, mut guests) = (BTreeSet::new(), Vec::new());
     for named in &args.backups {
         let guest = catalog.guest(named).ok();
@@ -83,11 +83,11 @@ pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Out
     }
     let is_all = args.backups.is_empty();
     let depth = if args.full { Depth::Full } else { Depth::Quick };
-    let (progress, observer) = observer();
-    let report = progress.during(verify_remaining(&store, depth, (!is_all).then_some(volumes), &observer)).await?;
+    let only = (!is_all).then_some(volumes);
+    let report = observed(async |observer| Ok(verify_remaining(&store, depth, only, observer).await?)).await?;
     if let Err(error) = store.repository.remember(depth, &report).await {
         let text = "cannot record the result in the repository, so `create` and `prune` will not use it";
-        output::remark(&format!("warning: {text}: {error}"));
+        output::warning!("{text}: {error}");
     }
     let mut found = found(&report, &catalog.list, depth);
     let is_wanted = |id| is_all || guests.contains(&id);
@@ -103,7 +103,7 @@ pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Out
     }
     if let Some(client) = client {
         let damaged = catalog.list.backups.iter().filter(|it| report.damaged.iter().any(|one| one.id == it.id));
-        found.schedules_started = run_schedules(&client, damaged).await;
+        found.schedules_started = run_schedules(client, damaged).await;
     }
     let locked = if found.is_nothing() { None } else { store.with_locked_versions().await };
     output::show(output, &found, || print(&found, &store, args.full));

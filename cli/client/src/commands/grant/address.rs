@@ -43,7 +43,7 @@ pub async fn warn_without_grant(client: &Client, volume: &str) -> Result<(), Fai
     let access = client.list_grants(volume).await?;
     if !access.grants.iter().any(|grant| grant.grantee.is_remote()) {
         let add = command!("grant add {} --network ADDRESS", volume);
-        output::remark(&format!("warning: no machine may open volume {volume} there yet; admit one with `{add}`"));
+        output::warning!("no machine may open volume {volume} there yet; admit one with `{add}`");
     }
     Ok(())
 }

@@ -11,7 +11,6 @@ use xsan_api::client::Client;
 use xsan_api::text::names;
 use xsan_api::{ClusterAccess, DefaultAccess, Grant, Grantee, SetDefaultAccess, VolumeAccess, VolumeInfo};
 
-/// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum GrantCommand {
     /// Admit a client, a network or a local user to a volume and its snapshots.
@@ -114,10 +113,6 @@ impl From<Who> for Grantee {
     }
 }
 
-/// Runs a command.
-///
-/// # Errors
-/// The daemon refused it, or it was not confirmed.
 pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Result<(), Failure> {
     match command {
         GrantCommand::Add { volume, who, read_only, yes } => {
@@ -127,18 +122,16 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
             let text = format!("granted {} access to volume {volume} for {}", mode(&grant), grant.grantee);
             output::done(output, &access, &text);
             if !read_only && before.grants.iter().any(|old| old.read_only && old.grantee == grant.grantee) {
-                output::remark(
-                    "warning: this grant was read-only; to restore that, repeat the command with --read-only",
-                );
+                output::warning!("this grant was read-only; to restore that, repeat the command with --read-only");
             }
             if matches!(grant.grantee, Grantee::Network { .. } | Grantee::Local)
                 && let Some((tenant, _)) = volume.split_once('_')
                 && client.show_tenant(tenant).await.is_ok()
             {
-                output::remark(&format!(
-                    "warning: this also admits the hosts of other tenants there; to admit only tenant {tenant}, grant the \
+                output::warning!(
+                    "this also admits the hosts of other tenants there; to admit only tenant {tenant}, grant the \
                      volume with --client instead"
-                ));
+                );
             }
             if let Grantee::Socket { user } = &grant.grantee
                 && let Err(error) = xsan_api::user_id(user)

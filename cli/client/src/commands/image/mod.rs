@@ -114,13 +114,14 @@ pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) ->
         let (source, NewVolume { pool, policy }) =
             (sources::image_location(&image, format, trusted, ignore_snapshots)?, new);
         let request = CreateImport { name: volume, source, size, pool, policy, encrypt: false, allow_plain: false };
-        return sources::create_and_show(client, &request, output).await;
+        let volume = sources::create(client, &request).await?;
+        let text =
+            format!("volume {} is ready, and is being copied from {}: {}", volume.name, request.source, volume.uri);
+        output::done(output, &volume, &text);
+        return Ok(());
     }
     if sources::nbd_uri(&image).is_some() && !image.exists() {
-        return Err(Failure::Usage(
-            "an NBD export can only be imported in place".into(),
-            Some("pass --instant".into()),
-        ));
+        return Err(Failure::usage("an NBD export can only be imported in place", "pass --instant"));
     }
     let new = (!args.existing).then(|| new.into());
     let options =
@@ -181,9 +182,9 @@ pub(super) async fn export(client: &Client, args: ExportArgs, output: Output) ->
     Ok(())
 }
 
-/// The free space of a volume's pool, if it is known to be less than `data` bytes.
-pub(super) async fn too_little_room(client: &Client, volume: &VolumeInfo, data: u64) -> Option<u64> {
-    client.status().await.ok()?.pool(&volume.pool).ok()?.room.free_bytes.filter(|free| *free < data)
+/// The free space of a volume's pool, if it is known to be less than `bytes`.
+pub(super) async fn free_space_below(client: &Client, volume: &VolumeInfo, bytes: u64) -> Option<u64> {
+    client.status().await.ok()?.pool(&volume.pool).ok()?.room.free_bytes.filter(|free| *free < bytes)
 }
 
 /// Runs `work` until a signal arrives. It is then dropped, so that the caller can clean up.

@@ -136,7 +136,7 @@ pub(super) async fn definition(
     let mut guest = client.replicated_guest(name).query(&PointQuery { point }).await?;
     guest.disks.iter_mut().for_each(|(_, volume)| volume.extend(suffix.clone()));
     let disks: Vec<_> = guest.disks.iter().map(|(target, volume)| (target.as_str(), volume.clone())).collect();
-    let observer = crate::commands::backup::observer().1;
+    let observer = crate::commands::backup::observer();
     guest.definition = adapt_definition(client, &guest.definition, &disks, &observer).await?;
     output::show(output, &guest, || output::write(guest.definition.as_bytes()));
     Ok(())

@@ -9,11 +9,12 @@ use super::place::Repository;
 use crate::commands::image::unless_interrupted;
 use crate::commands::{Failure, Output, output};
 use clap::{ArgGroup, Args};
-use serde::Serialize;
+use serde_json::json;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_backup_client::short_id;
 use xsan_env::net::UnixOptions;
@@ -56,21 +57,11 @@ fn address(text: &str) -> Result<SocketAddr, String> {
     on_loopback.or_else(|_| text.parse()).map_err(|_| "expected a port such as 10809, or IP-ADDRESS:PORT".to_owned())
 }
 
-/// Printed once clients can connect.
-#[derive(Serialize)]
-struct Ready {
-    backup: String,
-    volume: String,
-    size: u64,
-    read_only: bool,
-    uri: String,
-}
-
-pub(super) async fn serve(args: ServeArgs, output: Output) -> Result<(), Failure> {
+pub(super) async fn serve(client: Option<&Client>, mut args: ServeArgs, output: Output) -> Result<(), Failure> {
     let env = os::OsRuntime::current();
     let no_overlay = Failure::io(format!("cannot create the overlay in {}", args.overlay_dir.display()));
     let overlay = args.overlay.then(|| Overlay::new(&env, &args.overlay_dir)).transpose().map_err(no_overlay)?;
-    let (store, catalog) = args.repository.read().await?;
+    let (store, catalog) = args.repository.read(client).await?;
     let backup = catalog.volume_to_restore(&args.backup)?.clone();
     if backup.name == args.backup {
         catalog.check_newest(&store, backup.id).await?;
@@ -92,7 +83,7 @@ pub(super) async fn serve(args: ServeArgs, output: Output) -> Result<(), Failure
     let (id, made) = (short_id(backup.id), time_of(backup.made_at));
     let text = format!("serving backup {id} of {}, created {made}, {access}, until interrupted: {uri}", backup.name);
     let (size, read_only) = (backup.bytes, !args.overlay);
-    let ready = Ready { backup: backup.id.to_string(), volume: backup.name, size, read_only, uri };
+    let ready = json!({ "backup": backup.id.to_string(), "volume": backup.name, "size": size, "read_only": read_only, "uri": uri });
     let serving = async {
         output::done(output, &ready, &text);
         std::future::pending::<Result<(), Failure>>().await
@@ -107,15 +98,14 @@ pub(super) async fn serve(args: ServeArgs, output: Output) -> Result<(), Failure
 /// The listener, and the URI of the export.
 async fn listen(args: &ServeArgs, export: &str) -> Result<(Listener, String), Failure> {
     let Some(address) = args.listen else {
-        let path = args.socket.clone().unwrap_or_default();
-        let path = std::path::absolute(path).map_err(Failure::io("cannot resolve the path of the socket"))?;
+        let path = crate::arguments::absolute(&args.socket.clone().unwrap_or_default())?;
         let listener = Listener::unix(&path, &UnixOptions::default()).await.map_err(Failure::io("cannot listen"))?;
         return Ok((listener, uri::unix(export, &path)));
     };
     if !args.allow_anyone {
-        return Err(Failure::Usage(
+        return Err(Failure::usage(
             format!("anyone who can reach {address} could read the backup, unencrypted"),
-            Some("use --socket, which SSH can forward, or pass --allow-anyone".into()),
+            "use --socket, which SSH can forward, or pass --allow-anyone",
         ));
     }
     let listener = Listener::tcp(address).await.map_err(Failure::io(format!("cannot listen on {address}")))?;
