@@ -1,5 +1,6 @@
 //! Warns of results that a daemon without quorum has given, so that no command has to.
 
+use std::io::Write;
 use std::time::{Duration, Instant};
 use xsan_env::Mutex;
 
@@ -30,6 +31,6 @@ pub(crate) fn take() -> bool {
 /// Prints the pending warning, if any. [`show`](crate::output::show) calls it after each result.
 pub fn warn() {
     if take() {
-        crate::warning!("{CAVEAT}; see `xsan health`");
+        let _ = writeln!(std::io::stderr().lock(), "warning: {CAVEAT}; see `xsan health`");
     }
 }

@@ -4,7 +4,7 @@
 //! it after a kill.
 
 use super::arguments::{count, name};
-use super::image::{Disk, free_space_below, of_volume, open, unless_interrupted};
+use super::image::{Disk, of_volume, open, unless_interrupted};
 use super::{Failure, Output, output, refused, warnings};
 use clap::Args;
 use std::time::Duration;
@@ -98,7 +98,7 @@ async fn create(client: &Client, name: &str, pool: Option<String>, token: u64) -
 /// Returns the write and the read IOPS.
 async fn measure_on(client: &Client, volume: &VolumeInfo, token: u64) -> Result<(u64, u64), Failure> {
     let (name, pool) = (&volume.name, &volume.pool);
-    if let Some(free) = free_space_below(client, volume, NEEDED_BYTES).await {
+    if let Some(free) = warnings::free_space_below(client, volume, NEEDED_BYTES).await {
         let (free, needed) = (format_bytes(free), format_bytes(NEEDED_BYTES));
         let next = "free some space, or set the total manually with `xsan policy reservable NUMBER`";
         let text = format!("pool {pool} has {free} free, but the measurement needs {needed}");

@@ -83,7 +83,7 @@ pub(super) fn image_location(
 pub(super) async fn create(client: &Client, request: &CreateImport) -> Result<VolumeInfo, Failure> {
     let job = client.import_volume(request).await?;
     let volume = warnings::find_and_warn(client, &request.name).await?;
-    if let Some(free) = super::image::free_space_below(client, &volume, volume.size).await {
+    if let Some(free) = warnings::free_space_below(client, &volume, volume.size).await {
         let (size, free, pool) = (format_bytes(volume.size), format_bytes(free), &volume.pool);
         output::warning!(
             "the source has up to {size} of data, but pool {pool} has only {free} free; the copy pauses at 5 % free"

@@ -37,6 +37,11 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
     Ok(volume)
 }
 
+/// The free space of a volume's pool, if it is known to be less than `bytes`.
+pub(super) async fn free_space_below(client: &Client, volume: &VolumeInfo, bytes: u64) -> Option<u64> {
+    client.status().await.ok()?.pool(&volume.pool).ok()?.room.free_bytes.filter(|free| *free < bytes)
+}
+
 /// A remark to append if a volume already has more live data than `quota`; otherwise empty.
 pub(super) async fn exceeded_quota(client: &Client, name: &str, quota: u64) -> Result<String, Failure> {
     let live = client.volume(name).await?.live_bytes;

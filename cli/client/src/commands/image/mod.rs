@@ -182,11 +182,6 @@ pub(super) async fn export(client: &Client, args: ExportArgs, output: Output) ->
     Ok(())
 }
 
-/// The free space of a volume's pool, if it is known to be less than `bytes`.
-pub(super) async fn free_space_below(client: &Client, volume: &VolumeInfo, bytes: u64) -> Option<u64> {
-    client.status().await.ok()?.pool(&volume.pool).ok()?.room.free_bytes.filter(|free| *free < bytes)
-}
-
 /// Runs `work` until a signal arrives. It is then dropped, so that the caller can clean up.
 pub(super) async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut signals = Signals::new()?;
