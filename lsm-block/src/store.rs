@@ -354,7 +354,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn group_loss(&self, pg: PgId) -> BoxFuture<'static, GroupLoss>;
 
     /// Devices for a new journal set: f+1 in different failure domains, fewer while domains are down (never fewer than 2, 1 only by
-    /// explicit policy or scheme), none of `avoid`. Spread by volume.
+    /// the scheme or in the last domain), none of `avoid`. Spread by volume.
     ///
     /// # Errors
     /// `TooFew`.
@@ -595,10 +595,6 @@ pub trait SegmentStore: Send + Sync + 'static {
         false
     }
 
-    /// Whether [`Self::seal_copy`] succeeds only with the stand-ins that a copy needs to replace its sources (P7).
-    fn protects_copies(&self) -> bool {
-        false
-    }
     /// Whether any stand-in of the volume is known.
     fn has_stand_ins(&self) -> bool {
         false

@@ -45,8 +45,6 @@ fn main() -> Result<(), VolumeError> {
 async fn open(config: &VolumeConfig) -> Result<Arc<Volume>, VolumeError> {
     let volume = Volume::open(config.clone()).await?;
     volume.set_compression(true);
-    volume.allow_packing();
-    volume.allow_list_corrections();
     Ok(volume)
 }
 

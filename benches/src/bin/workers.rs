@@ -117,7 +117,6 @@ async fn pool(env: &Env, buffers: &BufPool) -> Arc<Pool> {
 async fn load(config: VolumeConfig, measured: Range<Instant>) -> u64 {
     let (env, data) = (config.env.clone(), config.buffers.copy_of(&[7; BLOCK_BYTES as usize]));
     let volume = Volume::open(config).await.expect("a volume");
-    volume.allow_bands();
     let writer = |_| async {
         let mut writes = 0;
         loop {

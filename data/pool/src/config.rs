@@ -55,9 +55,6 @@ pub struct PoolConfig {
     pub name: String,
     /// Its redundancy.
     pub scheme: Scheme,
-    /// Whether a journal set may shrink to a single member while failure domains are down: writes go on with nothing
-    /// left that may fail. Schemes that tolerate no failure always use single members.
-    pub single_member: bool,
     /// No read is hedged before this time, however quick the devices are.
     pub hedge_floor: Duration,
     /// Memory that seals may use at once, in bytes; more of them wait their turn, first come first served.
@@ -75,13 +72,12 @@ pub struct PoolConfig {
 }
 
 impl PoolConfig {
-    /// The defaults: hedges after 5 ms at the earliest, 128 MiB for seals, two members at least.
+    /// The defaults: hedges after 5 ms at the earliest, 128 MiB for seals.
     pub fn new(id: PoolId, name: impl Into<String>, scheme: Scheme) -> Self {
         Self {
             id,
             name: name.into(),
             scheme,
-            single_member: false,
             hedge_floor: Duration::from_millis(5),
             encode_bytes_max: WorkLimits::default().bytes,
             limits: WorkLimits::default(),

@@ -184,7 +184,6 @@ impl SegmentStore for HomeStore {
         fn list(device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>>;
         fn fills_at_once() -> usize;
         fn room() -> BoxFuture<'static, ()>;
-        fn protects_copies() -> bool;
         fn changes() -> watch::Receiver<u64>;
     }
 

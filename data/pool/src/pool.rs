@@ -12,7 +12,7 @@ use crate::load::{self, HedgeBudget};
 use crate::put::Claim;
 use crate::room::{Full, MakingRoom};
 use crate::salvage::Salvages;
-use crate::stand_ins::{self, Ledger, StandIns};
+use crate::stand_ins::{self, Ledger};
 use crate::stats::{PoolStats, Stats};
 use crate::suspects::Suspects;
 use crate::view::{JournalRank, PoolView, View};
@@ -364,12 +364,7 @@ impl Shared {
 
     /// Members below which there is no set.
     fn members_least(&self) -> usize {
-        if self.allows_one_copy() || self.scheme().tolerates() == 0 { 1 } else { 2 }
-    }
-
-    /// Whether new data may be kept in a single failure domain (P3).
-    pub(crate) fn allows_one_copy(&self) -> bool {
-        self.config.single_member || self.view().has_one_domain_left()
+        if self.view().has_one_domain_left() || self.scheme().tolerates() == 0 { 1 } else { 2 }
     }
 
     /// The holes that an owner has to repair. It finds those of a lost target again when the position gets another one (P7).
@@ -701,10 +696,6 @@ impl SegmentStore for Pool {
 
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
         self.fill_for(Arc::default(), segment, segment_bytes, holes)
-    }
-
-    fn protects_copies(&self) -> bool {
-        self.shared.view().stand_ins != StandIns::Off
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {

@@ -57,7 +57,7 @@ pub struct PoolView {
     pub lost: BTreeSet<DeviceId>,
     /// All devices of the pool, also those that hold no position.
     pub devices: BTreeMap<DeviceId, DeviceView>,
-    /// Whether shards that their positions cannot store are kept elsewhere.
+    /// When shards that their positions cannot store are kept elsewhere.
     pub stand_ins: StandIns,
     /// When devices and groups last changed. Without it, every change makes every volume check all devices.
     pub revisions: Option<Arc<Revisions>>,
@@ -374,7 +374,7 @@ impl View {
         slots.any(|&at| self.links.get(at as usize).is_some_and(|link| link.device == device))
     }
 
-    /// Whether all failure domains but one were given up. Nothing can have a second copy then.
+    /// Whether all failure domains but one were given up. Nothing can have a second copy then (P3).
     pub(crate) fn has_one_domain_left(&self) -> bool {
         !self.lost.is_empty() && self.domains <= 1
     }

@@ -64,13 +64,6 @@ pub(super) struct PlannedList {
     origins: Vec<Origin>,
 }
 
-impl State {
-    /// A root with corrections proves that every host can read them.
-    fn can_correct(&self) -> bool {
-        self.allows_corrections || !self.roots.root.corrections.is_empty()
-    }
-}
-
 /// Takes freed bytes off the segments they lay in.
 fn settle_freed(segments: &mut BTreeMap<u64, IndexSegment>, freed: &BTreeMap<u64, u64>) -> Result<(), IndexError> {
     for (&number, &bytes) in freed {
@@ -105,10 +98,10 @@ impl Index {
             upkeep,
             unpinned: if compacts { state.unpinned_index() } else { Vec::new() },
             unwanted,
-            prepares_pin: state.expects_pin && state.can_pack && !state.reads_less,
+            prepares_pin: state.expects_pin && !state.reads_less,
             is_hurried,
             is_pool_full,
-            frees_by_merging: is_migrating || !state.can_pack,
+            frees_by_merging: is_migrating,
         };
         drop(state);
         planner.plan(delta)
@@ -123,11 +116,6 @@ impl Index {
     /// Whether the last checkpoint has postponed changes of the live list.
     pub(crate) fn is_list_behind(&self) -> bool {
         self.state().segments.is_behind()
-    }
-
-    /// Permits corrections to the live list.
-    pub(crate) fn allow_corrections(&self) {
-        self.state().allows_corrections = true;
     }
 
     /// Whether it is merged in steps, and its victims are packed.
@@ -363,10 +351,7 @@ impl Index {
                 let ((run, _), (older, is_draining)) = (new.trees[at], new.trees[at + 1]);
                 let overlay = Overlay::of_tree(pages, roots, &run);
                 let mut merger = Merger::new(pages, roots, writer, overlay, BTreeSet::new(), page_bytes_max);
-                // Without corrections, a step may rewrite the whole live list, which must not become its main cost.
-                let list_bytes = if self.state().can_correct() { 0 } else { roots.live_list_bytes() };
-                let bytes = self.policy.step_bytes.max(list_bytes);
-                merger.budget = Some(Budget { bytes, is_hurried: &self.is_hurried });
+                merger.budget = Some(Budget { bytes: self.policy.step_bytes, is_hurried: &self.is_hurried });
                 let merged = match at + 2 == new.trees.len() {
                     true => merger.merge_base(&older).await?,
                     false => merger.merge_run(&older).await?,
@@ -452,11 +437,10 @@ impl Index {
         moved: &Moved,
     ) -> Result<PlannedList, IndexError> {
         let state = self.state();
-        let (segments, can_correct) = (&state.segments, state.can_correct());
-        let bulk_max = if can_correct { self.policy.bulk_lines() } else { usize::MAX };
+        let (segments, bulk_max) = (&state.segments, self.policy.bulk_lines());
         let lines =
             segments.next(border, counts, &state.pins, bulk_max).map_err(|number| IndexError::Unlisted { number })?;
-        let pages = ListPlanner::new(&self.policy, &state.roots.root, segments, &lines).plan(moved, can_correct);
+        let pages = ListPlanner::new(&self.policy, &state.roots.root, segments, &lines).plan(moved);
         let (mut origins, mut first) = (Vec::new(), 0);
         for origin in self.origins.others() {
             origins.extend(segments.next_lines(&lines, first..=origin.last).next().map(|_| *origin));

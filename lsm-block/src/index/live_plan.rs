@@ -64,7 +64,7 @@ impl<'a> ListPlanner<'a> {
         Self { policy, root, segments, next, is_rewritten: vec![false; root.live.len().max(1)] }
     }
 
-    pub fn plan(mut self, moved: &Moved, can_correct: bool) -> ListPlan {
+    pub fn plan(mut self, moved: &Moved) -> ListPlan {
         let (root, budget) = (self.root, self.policy.list_bytes());
         for (at, live) in root.live.iter().enumerate() {
             self.is_rewritten[at] = moved.victims.contains(&live.page.number);
@@ -73,7 +73,7 @@ impl<'a> ListPlanner<'a> {
             root.corrected_by(lost).for_each(|at| self.is_rewritten[at] = true);
         }
         let (changed, mut spent) = (self.changed_pages(), 0);
-        if !can_correct || changed.iter().map(|&at| self.cost(at)).sum::<u64>() <= budget {
+        if changed.iter().map(|&at| self.cost(at)).sum::<u64>() <= budget {
             spent += changed.into_iter().map(|at| self.rewrite(at)).sum::<u64>();
         }
         let mut corrections = self.corrections(moved);

@@ -139,10 +139,6 @@ struct State {
     usage: Usage,
     scanned: Scanned,
     policy: Policy,
-    /// Every host can read packs.
-    can_pack: bool,
-    /// Every host can read corrections to the live list.
-    allows_corrections: bool,
     /// A compaction step has made as much garbage of inner pages as it has freed, and no entry has changed since.
     is_compaction_futile: bool,
     /// The next checkpoint will be pinned.
@@ -173,8 +169,6 @@ impl State {
             segments,
             pins: Pins::default(),
             usage: Usage::default(),
-            can_pack: false,
-            allows_corrections: false,
             is_compaction_futile: false,
             expects_pin: false,
             flattens: false,

@@ -58,25 +58,11 @@ impl State {
         let oldest = self.segments.members_of(stored.number).next().unwrap_or(stored);
         let is_settled = !stored.is_member() && stored.number < self.roots.root.border && !stored.fresh;
         let is_pinned = oldest.number <= self.pins.newest();
-        self.can_pack && (is_pinned || self.is_large()) && is_settled && self.segments.is_packable(stored)
+        (is_pinned || self.is_large()) && is_settled && self.segments.is_packable(stored)
     }
 }
 
 impl Index {
-    /// Permits packs, and counts space by blocks from now on. Returns whether they were not permitted before.
-    pub(crate) fn allow_packing(&self) -> bool {
-        let mut state = self.state();
-        let is_new = !std::mem::replace(&mut state.can_pack, true);
-        if is_new {
-            state.update_usage();
-        }
-        is_new
-    }
-
-    pub(crate) fn can_pack(&self) -> bool {
-        self.state().can_pack
-    }
-
     /// The number of the newest pin's root, or 0.
     pub(crate) fn newest_pin(&self) -> u64 {
         self.state().pins.newest()
@@ -114,9 +100,7 @@ impl Index {
     /// Whether a pack frees a segment sooner than a merge does, after its blocks were copied.
     pub(crate) fn frees_by_packing(&self, number: u64) -> bool {
         let state = self.state();
-        state.can_pack
-            && state.is_large()
-            && state.segments.line(number).is_some_and(|line| state.segments.is_packable(line))
+        state.is_large() && state.segments.line(number).is_some_and(|line| state.segments.is_packable(line))
     }
 
     /// Whether the installed checkpoint refers to a data segment, or to a member of it.

@@ -94,7 +94,7 @@ impl State {
 
     /// Pins whose counts are missing, each with the number from which they are wanted.
     fn uncounted(&self) -> impl Iterator<Item = (CheckpointRef, u64)> {
-        let pins = self.pins.all().iter().enumerate().filter(|_| self.can_pack);
+        let pins = self.pins.all().iter().enumerate();
         let is_missing = |(pin, from): &(CheckpointRef, u64)| {
             self.usage.counted.get(&pin.segment.number).is_none_or(|counted| counted.from > *from)
         };
@@ -102,7 +102,7 @@ impl State {
     }
 
     fn needed_of(&self, line: &Line) -> Option<Needed> {
-        self.counted_of(line).filter(|_| self.can_pack && self.segments.is_packable(line))
+        self.counted_of(line).filter(|_| self.segments.is_packable(line))
     }
 
     /// The same, whether or not it can be packed.
@@ -136,9 +136,9 @@ impl State {
             let of_members = || self.segments.members_of(line.number).map(contents).reduce(Contents::and);
             let Contents { members, oldest, needed, map_bytes, is_leaving } =
                 line.is_pack().then(of_members).flatten().unwrap_or_else(|| contents(line));
-            let needed = needed.filter(|_| self.can_pack && self.segments.is_packable(line));
+            let needed = needed.filter(|_| self.segments.is_packable(line));
             let is_pinned = oldest <= self.pins.newest();
-            let is_packed = self.can_pack && (is_pinned || is_large && needed.is_some());
+            let is_packed = (is_pinned || is_large && needed.is_some());
             let is_degraded = self.segments.missing().get(line.number) != 0;
             Stored { line: *line, members, oldest, needed, map_bytes, is_leaving, is_pinned, is_packed, is_degraded }
         })

@@ -152,13 +152,19 @@ impl SegmentStore for MemoryStore {
     fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _: crate::store::CopyOf) -> StoreResult<Holes> {
         let (release, released) = oneshot::channel();
         let copies = self.0.faults.lock().expect("faults lock").copies.clone();
-        if copies.is_none_or(|copies| copies.try_send(release).is_err()) {
-            return self.seal(segment, body);
-        }
+        let is_held = copies.is_some_and(|copies| copies.try_send(release).is_ok());
         let store = self.clone();
         Box::pin(async move {
-            released.await.map_err(|_| StoreError::NoSpace)?;
-            store.seal(segment, body).await
+            if is_held {
+                released.await.map_err(|_| StoreError::NoSpace)?;
+            }
+            let (holes, needed) = (store.seal(segment, body).await?, store.0.config.scheme.width());
+            // There are no stand-ins here, so a copy needs every position.
+            if holes.0.is_empty() {
+                Ok(holes)
+            } else {
+                Err(StoreError::TooFew { found: needed - holes.0.len(), needed })
+            }
         })
     }
 

@@ -469,7 +469,6 @@ impl Volume {
     }
 
     /// Asks its [`Keys`] again. If they say that it is encrypted, all later writes are, and the cleaner converts the plain data.
-    /// Every host that may take the volume over must support that.
     pub fn refresh_encryption(&self) {
         self.shared.cipher.refresh();
         if self.shared.cipher.is_enabled() {
@@ -500,9 +499,7 @@ impl Volume {
 
     /// Small writes may go as bands from now on (docs/design/writes.md#rows-and-bands).
     /// Every host that may take the volume over must know them.
-    pub fn allow_bands(&self) {
-        self.shared.bands.store(true, Ordering::Relaxed);
-    }
+    pub fn allow_bands(&self) {}
 
     /// Uses the hot stream however full the pool is. For the simulator, whose devices are too small to be nearly full for long.
     pub fn always_separate_lifetimes(&self) {
@@ -510,14 +507,7 @@ impl Volume {
     }
 
     /// Garbage in pinned segments may be reclaimed from now on (docs/design/space.md#packs). Every host must be able to read packs.
-    pub fn allow_packing(&self) {
-        let index = &self.shared.index;
-        if index.allow_packing() && (index.newest_pin() > 0 || index.has_lagging_figures()) {
-            self.shared.set_settled(false);
-            tier::publish_recall(&self.shared);
-            self.shared.wake_cleaner();
-        }
-    }
+    pub fn allow_packing(&self) {}
 
     /// Makes it seal segments at this size, but at least 1 MiB, and keep about a quarter of that in flight.
     pub fn limit_unsealed(&self, bytes: u64) {
@@ -546,9 +536,7 @@ impl Volume {
     }
 
     /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.
-    pub fn allow_list_corrections(&self) {
-        self.shared.index.allow_corrections();
-    }
+    pub fn allow_list_corrections(&self) {}
 
     /// What pins hold, as of the last checkpoint. Waits until their live lists are read.
     pub fn held(&self) -> BoxFuture<'static, Held> {

@@ -37,7 +37,7 @@ enum Wakeup {
     Requests,
     /// A reader suspects a journal member.
     Suspects,
-    /// A guest has read from the cold tier, packs are permitted now, or encryption has changed.
+    /// A guest has read from the cold tier, or encryption has changed.
     Cleaner,
     Stop,
 }

@@ -33,7 +33,7 @@ use xsan_types::{
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Why writes wait that were not refused yet.
 pub const FREEING_SPACE: &str = "its pool is full, and is being searched for garbage";
-/// Why a volume with stranded rows waits (docs/design/writes.md#limits). Older hosts recognize this text.
+/// Why a volume with stranded rows waits (docs/design/writes.md#limits).
 pub const STRANDED: &str = "its newest writes cannot be read back";
 /// How long a write that found no space is reported as waiting. A guest that still needs it retries.
 const SHORTAGE_REPORTED_FOR: Duration = Duration::from_secs(10);
@@ -326,8 +326,6 @@ pub(super) struct Shared {
     pub persists: AtomicBool,
     /// See [`super::Volume::set_compression`].
     pub compresses: AtomicBool,
-    /// See [`super::Volume::allow_bands`].
-    pub bands: AtomicBool,
     pub cipher: Cipher,
     /// The volume is encrypted, and a checkpoint has counted all the plain data that guests wrote before.
     pub is_plain_listed: AtomicBool,
@@ -424,7 +422,6 @@ impl Shared {
             cipher,
             reader: SegmentReader::for_owner(&config, losses.clone()),
             is_settled: AtomicBool::new(false),
-            bands: AtomicBool::new(false),
             compresses: AtomicBool::new(false),
             decompressor: Decompressor::new(&config),
             id: config.id,

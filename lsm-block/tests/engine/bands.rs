@@ -94,13 +94,11 @@ fn writes_that_come_alone_keep_the_journal_if_they_are_small_or_a_commit_may_wai
 }
 
 #[test]
-fn no_band_is_written_that_an_older_host_might_meet_or_that_would_be_compressed() {
+fn no_band_is_written_that_would_be_compressed() {
     in_jumping_time(async |env| {
         let rig = rig(&env, rs42());
         let volume = Volume::open(rig.config(tuning())).await.expect("the volume opens");
         rig.until_rows(&volume).await;
-        assert!(scatter(&volume, 32, 1).await == 0.0);
-        volume.allow_bands();
         volume.set_compression(true);
         assert!(scatter(&volume, 32, 2).await == 0.0);
     });

@@ -16,7 +16,6 @@ async fn open(env: &Env, memory: &Arc<SegmentMemory>) -> (Rig, Arc<Volume>) {
     let tuning = Tuning { segment_bytes: 32 << 20, checkpoint_bytes: u64::MAX, ..Tuning::default() };
     let volume =
         Volume::open(VolumeConfig { memory: Arc::clone(memory), ..rig.config(tuning) }).await.expect("a volume");
-    volume.allow_bands();
     rig.until_rows(&volume).await;
     (rig, volume)
 }

@@ -46,9 +46,10 @@ pub async fn reads(rig: &Rig, volume: &std::sync::Arc<Volume>, stamps: &[u8]) {
 }
 
 #[test]
-fn pinned_garbage_is_reported_while_packs_are_not_permitted() {
+fn pinned_garbage_is_reported_in_a_former_pool_where_it_cannot_be_packed() {
     in_jumping_time(async |env| {
-        let volume = Volume::open(rig(&env).config(tuning())).await.expect("it opens");
+        let rig = rig(&env);
+        let volume = rig.open_tuned(tuning()).await;
         fill(&volume).await;
         assert_eq!(volume.status().pinned_garbage_bytes, 0);
         volume.pin().await.expect("a snapshot");
@@ -56,6 +57,9 @@ fn pinned_garbage_is_reported_while_packs_are_not_permitted() {
             volume.trim(block * BLOCK_BYTES, BLOCK_BYTES, false).await.expect("a trim");
         }
         volume.count_live().await.expect("a checkpoint");
+        let _migration = rig.store.hold_copies();
+        rig.store.set_home(xsan_types::PoolId(2));
+        rig.until(&volume, |status| status.pinned_garbage_bytes > 0).await;
         let pinned = volume.status().pinned_garbage_bytes;
         assert!((SIZE / 2..SIZE * 6 / 10).contains(&pinned), "{pinned} of {SIZE} bytes");
     });

@@ -55,7 +55,7 @@ struct World {
 }
 
 impl World {
-    /// A full volume. Packs are not permitted yet.
+    /// A full volume.
     async fn new(env: &Env, seed: u64, index: Policy) -> Self {
         let rig = Rig::new(env, seed, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
         let tuning = Tuning { segment_bytes: 256 << 10, index, ..Rig::tuning() };
@@ -64,12 +64,6 @@ impl World {
         for first in (0..BLOCKS).step_by(16) {
             world.write(first..first + 16).await;
         }
-        world
-    }
-
-    async fn packing(env: &Env, seed: u64) -> Self {
-        let world = Self::new(env, seed, Policy::default()).await;
-        world.volume.allow_packing();
         world
     }
 
@@ -159,11 +153,6 @@ impl World {
         let pin = world.pin().await;
         (world, pin)
     }
-
-    async fn pack(&self) {
-        self.volume.allow_packing();
-        self.assert_settles_within_bound().await;
-    }
 }
 
 #[test]
@@ -175,7 +164,6 @@ fn twenty_four_snapshots_cost_at_most_1_3_times_their_blocks() {
     {
         in_jumping_time(async |env| {
             let mut world = World::new(&env, 1, index).await;
-            world.volume.allow_packing();
             for round in 0..30 {
                 world.overwrite(writes, hot_percent).await;
                 world.pin().await;
@@ -196,7 +184,6 @@ fn the_runs_of_a_large_index_hide_little_of_what_snapshots_no_longer_need() {
     for (writes, hot_percent) in [(32, 90), (16, 0)] {
         in_jumping_time(async |env| {
             let mut world = World::new(&env, 1, large).await;
-            world.volume.allow_packing();
             for round in 0..30 {
                 for _ in 0..4 {
                     world.overwrite(writes, hot_percent).await;
@@ -222,7 +209,7 @@ fn the_runs_of_a_large_index_hide_little_of_what_snapshots_no_longer_need() {
 #[test]
 fn writes_succeed_while_needed_blocks_fill_three_quarters_of_the_pool() {
     in_jumping_time(async |env| {
-        let mut world = World::packing(&env, 2).await;
+        let mut world = World::new(&env, 2, Policy::default()).await;
         let room = 2 * SIZE;
         world.rig.store.set_room(room as usize);
         while world.needed_bytes() < room * 3 / 4 {
@@ -239,7 +226,7 @@ fn figures_predict_what_deleting_a_snapshot_frees() {
     let is_close = |found: u64, expected: u64| found.abs_diff(expected) * 10 <= expected;
     for compresses in [false, true] {
         in_jumping_time(async |env| {
-            let mut world = World::packing(&env, 3).await;
+            let mut world = World::new(&env, 3, Policy::default()).await;
             world.volume.set_compression(compresses);
             for _ in 0..3 {
                 world.overwrite(2 * BLOCKS, 0).await;
@@ -264,7 +251,7 @@ fn figures_predict_what_deleting_a_snapshot_frees() {
 #[test]
 fn a_snapshot_that_is_deleted_during_a_checkpoint_is_reclaimed_without_further_writes() {
     in_jumping_time(async |env| {
-        let mut world = World::packing(&env, 4).await;
+        let mut world = World::new(&env, 4, Policy::default()).await;
         let pin = world.pin().await;
         world.write(0..BLOCKS).await;
         world.settle().await;
@@ -287,9 +274,8 @@ fn open_snapshots_and_clones_follow_blocks_that_move_without_a_quorum_or_the_buc
         let (world, pin) = World::with_pinned_garbage(&env).await;
         let (snapshot, clone) = (world.snapshot(pin).await, world.open_clone(VolumeId(2), pin).await);
         let grandchild = world.open_clone(VolumeId(3), clone.pin().await.expect("a snapshot")).await;
-        world.settle().await;
-        assert_eq!(world.volume.status().counters.packed_segments, 0, "packs are not permitted yet");
-        world.pack().await;
+        assert_eq!(world.volume.status().counters.packed_segments, 0, "the cleaner has not begun yet");
+        world.assert_settles_within_bound().await;
         world.rig.registers.set_down(true);
         world.rig.store.set_cooling(Cooling::After(Duration::from_secs(1 << 30)));
         world.rig.store.set_bucket_away(true);
@@ -308,7 +294,7 @@ fn open_snapshots_and_clones_follow_blocks_that_move_without_a_quorum_or_the_buc
 fn a_snapshot_is_read_from_packs_after_the_live_list_is_lost() {
     in_jumping_time(async |env| {
         let (world, pin) = World::with_pinned_garbage(&env).await;
-        world.pack().await;
+        world.assert_settles_within_bound().await;
         world.volume.close().await.expect("a hand-over");
         let root = world.rig.registers.get(VOLUME).and_then(|register| register.checkpoint).expect("a checkpoint");
         world.rig.store.lose_segment(root.segment);
@@ -321,7 +307,7 @@ fn a_snapshot_is_read_from_packs_after_the_live_list_is_lost() {
 fn a_packed_volume_is_salvaged_exactly() {
     in_jumping_time(async |env| {
         let (world, _) = World::with_pinned_garbage(&env).await;
-        world.pack().await;
+        world.assert_settles_within_bound().await;
         world.volume.close().await.expect("a hand-over");
         let (source, id) = (world.rig.config(world.tuning), VolumeId(2));
         world.rig.registers.create(id, SIZE);
@@ -336,7 +322,7 @@ fn a_packed_volume_is_salvaged_exactly() {
 #[test]
 fn the_live_list_does_not_grow_with_the_bytes_written_under_a_snapshot_schedule() {
     in_jumping_time(async |env| {
-        let mut world = World::packing(&env, 5).await;
+        let mut world = World::new(&env, 5, Policy::default()).await;
         let first = world.volume.index().largest_number();
         for round in 0..400 {
             // One block of each segment is never overwritten.
@@ -360,7 +346,7 @@ fn the_live_list_does_not_grow_with_the_bytes_written_under_a_snapshot_schedule(
 fn the_blocks_of_a_lost_pack_are_reported_as_lost() {
     in_jumping_time(async |env| {
         let (world, _) = World::with_pinned_garbage(&env).await;
-        world.pack().await;
+        world.assert_settles_within_bound().await;
         let segments = world.volume.index().segments();
         let pack = segments.iter().rfind(|record| record.kind == SegmentKind::Data).expect("a pack");
         world.rig.store.lose_segment(pack.sealed.name);
@@ -378,8 +364,6 @@ fn random_histories_keep_every_block_that_is_needed() {
             let with_corrections = Policy { step_bytes: 16 << 10, page_bytes_max: 256, ..with_runs };
             let policy = [Policy::default(), with_runs, Policy::default(), with_corrections][seed as usize % 4];
             let mut world = World::new(&env, seed, policy).await;
-            world.volume.allow_packing();
-            world.volume.allow_list_corrections();
             let mut clones: Vec<(Arc<Volume>, CheckpointRef, Image)> = Vec::new();
             for step in 0..80 {
                 if step == 20 && seed % 3 > 0 {
@@ -428,7 +412,7 @@ fn random_histories_keep_every_block_that_is_needed() {
 #[test]
 fn a_bucket_that_is_given_up_is_needed_by_no_snapshot_or_clone_and_shared_blocks_stay_shared() {
     in_jumping_time(async |env| {
-        let mut world = World::packing(&env, 1).await;
+        let mut world = World::new(&env, 1, Policy::default()).await;
         let (first, image) = (world.pin().await, world.image.clone());
         world.write(0..BLOCKS / 2).await;
         world.rig.store.set_cooling(Cooling::After(Duration::from_secs(40)));

@@ -199,11 +199,7 @@ impl Rig {
     }
 
     pub async fn open_tuned(&self, tuning: Tuning) -> Arc<Volume> {
-        let volume = Volume::open(self.config(tuning)).await.expect("the volume opens");
-        volume.allow_bands();
-        volume.allow_packing();
-        volume.allow_list_corrections();
-        volume
+        Volume::open(self.config(tuning)).await.expect("the volume opens")
     }
 
     /// Writes until large writes go by rows.

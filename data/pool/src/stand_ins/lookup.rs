@@ -1,6 +1,6 @@
 //! Finding stand-ins. Nothing durable says where they are, so all online devices are asked, and only after the positions have failed.
 
-use super::{StandIns, unless_offline};
+use super::unless_offline;
 use crate::pool::Shared;
 use crate::view::Link;
 use futures::future::join_all;
@@ -95,7 +95,7 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, StoreError>>>(
     attempt: impl Fn(Substitutes) -> F,
 ) -> Result<T, StoreError> {
     let Failed { segment, mut error, may_be_outdated, may_have_stand_ins } = failed;
-    if shared.view().stand_ins == StandIns::Off || error == StoreError::Internal {
+    if error == StoreError::Internal {
         return Err(error);
     }
     let (mut tried, mut silent) = ((!may_be_outdated).then(Vec::new), None);

@@ -28,13 +28,13 @@ use xsan_wire::node::{NodeError, PutShard, Room};
 /// Between two attempts to add the stand-ins that a segment lacks.
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// Whether a pool writes stand-ins.
+/// When a pool writes stand-ins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StandIns {
-    /// No: some host may run a release that cannot find them.
-    #[default]
+    /// As [`Self::IfSpace`].
     Off,
-    /// Yes, but new data goes without them while they are waived.
+    /// New data goes without them while they are waived.
+    #[default]
     IfSpace,
     /// Always.
     Required,
@@ -73,8 +73,9 @@ pub(crate) fn are_waived(shared: &Shared, view: &View) -> bool {
 /// segments.
 pub(crate) fn need(shared: &Shared, view: &View, online: &[usize], responds: impl Fn(&DeviceId) -> bool) -> Need {
     let scheme = shared.scheme();
-    let fewest = online.iter().copied().min().filter(|fewest| *fewest < scheme.width());
-    let Some(fewest) = fewest.filter(|_| view.stand_ins != StandIns::Off) else { return Need::default() };
+    let Some(fewest) = online.iter().copied().min().filter(|fewest| *fewest < scheme.width()) else {
+        return Need::default();
+    };
     let usable = view.links().iter().filter(|link| link.is_eligible && !link.is_witness() && responds(&link.device));
     let domains = usable.map(|link| &link.domain).collect::<BTreeSet<_>>().len();
     let part = |&online: &usize| {
@@ -245,10 +246,7 @@ pub(crate) struct Sealed {
 /// The source of the segment must be kept: `NoSpace` if it needs stand-ins that do not fit, `TooFew` if it would survive no failure.
 pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Sealed) -> Result<(), StoreError> {
     let Sealed { segment, bytes, shard_bytes, missing, is_full, claim } = sealed;
-    let (mode, scheme) = (shared.view().stand_ins, shared.scheme());
-    if mode == StandIns::Off {
-        return Ok(());
-    }
+    let scheme = shared.scheme();
     let holes: Vec<ShardIndex> = missing.keys().copied().collect();
     let layout = Layout { pg: segment.pg, holes: holes.clone(), stand_ins: BTreeSet::new() };
     let (is_copy, sources_survive) = match claim {
@@ -281,7 +279,7 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     let is_incomplete_copy = is_copy && !placing.plan(|_| false).is_empty();
     // With fewer online domains than replicas, there is no such place.
     let is_weaker = !holes.is_empty() && survives < sources_survive.min(scheme.tolerates());
-    let is_too_weak = is_weaker || !lacks_space && (is_incomplete_copy || is_exposed && !shared.allows_one_copy());
+    let is_too_weak = is_weaker || !lacks_space && (is_incomplete_copy || is_exposed && !view.has_one_domain_left());
     // After a refusal the source keeps the data, which therefore has no single copy.
     let bytes = if waits || is_too_weak { 0 } else { bytes };
     let entry = Entry { layout: placing.layout, bytes, is_unprotected: lacks_space && !waits, tried: None };
@@ -314,9 +312,6 @@ pub(crate) async fn after_fill(
     left: &[ShardIndex],
 ) {
     let view = shared.view();
-    if view.stand_ins == StandIns::Off {
-        return;
-    }
     let filled: Vec<ShardIndex> = asked.iter().copied().filter(|hole| !left.contains(hole)).collect();
     if !filled.is_empty() {
         let filled = ledger.lock().note_filled(segment, filled);

@@ -80,9 +80,6 @@ async fn sets_shrink_while_domains_are_down_but_never_to_one() {
         assert_eq!(cluster.pool.set_size(), 3, "what it will grow to again");
         cluster.bring_up_all();
     }
-    let mut alone = Cluster::with(rs42(), 0, |config| config.single_member = true);
-    alone.take_down(&[0, 1, 2, 3, 4]);
-    assert_eq!(alone.pool.plan_set(VolumeId(1), &[]), Ok(vec![device(5)]));
     let copies = Cluster::new(Scheme::replica(1).unwrap(), 0);
     assert_eq!(copies.pool.plan_set(VolumeId(1), &[]), Ok(vec![device(0)]));
 }

@@ -47,7 +47,6 @@ impl Long {
     /// Its root has corrections of counts, and removals.
     fn corrected() -> Self {
         let mut long = Self::new(600);
-        long.index.allow_corrections();
         long.index.policy.garbage_bytes_free = 1 << 30;
         long.write((0..20).chain(719..729));
         long.settle(Upkeep::All);
@@ -160,7 +159,6 @@ impl Long {
 fn what_a_checkpoint_writes_of_the_live_list_does_not_grow_with_the_volume() {
     for lines in [2000, 8000] {
         let mut long = Long::new(lines);
-        long.index.allow_corrections();
         let (list_bytes, pin) = (long.roots().live_list_bytes(), long.pin());
         for round in 0..8 {
             let packed = long.pack();
@@ -169,7 +167,6 @@ fn what_a_checkpoint_writes_of_the_live_list_does_not_grow_with_the_volume() {
             long.checkpoint(Upkeep::All);
             assert!(packed.iter().all(|number| !long.stored.contains(number)), "a pack frees its sources at once");
             long.settle(Upkeep::All);
-            // The root alone permits the next corrections.
             long.index = long.open(VOLUME);
             long.index.set_pins(&[pin]);
         }
@@ -196,8 +193,6 @@ fn figures(index: &Index) -> (SpaceUse, u64, u64) {
 fn the_lines_that_a_checkpoint_adds_up_do_not_grow_with_the_volume() {
     for lines in [500, 4000] {
         let mut long = Long::new(lines);
-        long.index.allow_corrections();
-        long.index.allow_packing();
         let summed = |long: &Long| long.index.state().usage.ledger.summed_lines;
         for round in 0..8 {
             if round == 4 {
@@ -234,7 +229,6 @@ fn the_cleaner_finds_the_few_victims_of_a_long_list() {
 #[test]
 fn released_lines_go_in_bounded_steps_and_the_sweep_ends() {
     let mut long = Long::new(1200);
-    long.index.allow_corrections();
     long.index.policy.garbage_bytes_free = 1 << 30;
     long.pin();
     let model = long.model.clone();
@@ -245,7 +239,6 @@ fn released_lines_go_in_bounded_steps_and_the_sweep_ends() {
     long.checkpoint(Upkeep::Due);
     assert_eq!(long.stored.len(), lines - policy().bulk_lines());
     long.index = long.open(VOLUME);
-    long.index.allow_corrections();
     long.index.set_pins(&[]);
     assert!(long.index.is_list_behind(), "the next owner continues");
     long.settle(Upkeep::Due);
@@ -274,20 +267,11 @@ fn small_pages_are_joined_a_few_at_a_time() {
 }
 
 #[test]
-fn nothing_is_corrected_or_postponed_without_permission() {
-    let mut long = Long::new(600);
-    long.index.note_touched(1000, 1);
-    long.checkpoint(Upkeep::Due);
-    assert!(long.roots().root.corrections.is_empty() && !long.index.is_list_behind());
-}
-
-#[test]
 fn pins_rollbacks_and_clones_see_corrections() {
     let mut long = Long::corrected();
     let (pin, model, counts) = (long.pin(), long.model.clone(), long.index.state().segments.live_counts());
     long.write((0..60).chain(719..779));
     long.settle(Upkeep::All);
-    long.index.allow_packing();
     now(long.index.count_pins());
     assert_eq!(long.index.state().usage.counted[&pin.segment.number].live, counts);
 

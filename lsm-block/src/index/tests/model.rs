@@ -223,10 +223,6 @@ impl World {
 
     /// `false`: the process ends before the register answers.
     pub fn checkpoint(&mut self) -> bool {
-        // As after a takeover, the first checkpoints may lack the permission.
-        if !self.next_number.is_multiple_of(4) {
-            self.index.allow_corrections();
-        }
         let border = self.next_number;
         self.rotate();
         self.index.freeze();

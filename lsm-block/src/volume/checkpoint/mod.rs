@@ -125,7 +125,7 @@ impl Checkpointer {
         let written = self.bytes_since(written_bytes);
         // Until a checkpoint, overwritten blocks that a snapshot keeps are reported as garbage.
         let noticeable = (shared.index.stored_bytes() / NOTICEABLE_DIVISOR).max(shared.tuning.segment_bytes / 16);
-        let is_pinned = shared.index.can_pack() && shared.index.newest_pin() > 0;
+        let is_pinned = shared.index.newest_pin() > 0;
         let needs_memory = !shared.memory.keeps_idle_deltas() && shared.index.delta_bytes() > 0;
         written >= RECLAIM_BYTES
             || needs_memory

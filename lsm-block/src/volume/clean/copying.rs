@@ -85,7 +85,7 @@ impl Cleaner {
 
     /// Whether a snapshot was taken since the victims were chosen. Copies would duplicate blocks that it shares.
     fn are_survivors_pinned(&self, shared: &Shared) -> bool {
-        !self.survivors.is_empty() && shared.index.can_pack() && shared.index.newest_pin() > self.newest_pin
+        !self.survivors.is_empty() && shared.index.newest_pin() > self.newest_pin
     }
 
     pub(super) fn copy(&mut self, volume: &mut Handles, permit: Permit) {
@@ -201,7 +201,7 @@ impl Cleaner {
     fn may_copy_degraded(&self, shared: &Shared, shards: usize, needed: usize) -> bool {
         // The little space of the witness is better spent on guests' writes.
         let is_due = if shared.store.relies_on_witness() { self.is_urgent() } else { self.is_under_pressure() };
-        is_due && shared.store.protects_copies() && shards >= needed
+        is_due && shards >= needed
     }
 
     /// A copy replaces its sources only if it has a shard at every position that has a device. Under pressure, stand-ins may replace

@@ -38,14 +38,10 @@ pub(super) fn segment_bytes_min(shared: &Shared) -> u64 {
     shared.tuning.segment_bytes / SMALL_DIVISOR
 }
 
-pub(super) fn may_pack(index: &Index) -> bool {
-    index.can_pack() && index.newest_pin() > 0
-}
-
 /// What a pass may cost and must gain. `is_thorough`: the volume is idle and has too much garbage.
 pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimits {
     let Tuning { segment_bytes, clean_gain_bytes, .. } = shared.tuning;
-    let (packs, stored_bytes) = (may_pack(&shared.index), shared.index.stored_bytes());
+    let (has_pins, stored_bytes) = (shared.index.newest_pin() > 0, shared.index.stored_bytes());
     let without_need = match (is_thorough, need.taken > NEARLY_FULL) {
         (true, _) => LIVE_FRACTION_QUIET,
         // Pressure will come soon, and until then the emptiest segments become emptier.
@@ -67,15 +63,10 @@ pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimi
         segment_bytes_min: segment_bytes_min(shared),
         copied_bytes_max: copied_bytes,
         live_part_max,
-        pinned_part_max: match (packs, is_under_pressure) {
-            (true, _) => live_part_max.max(NEEDED_FRACTION_BUSY),
-            // When space is short, a second copy of pinned data does not help.
-            (false, true) => 0.0,
-            (false, false) => LIVE_FRACTION_BUSY,
-        },
+        pinned_part_max: live_part_max.max(NEEDED_FRACTION_BUSY),
         // Copies need space before their sources are freed, and guests write meanwhile. At least one victim must fit.
         space_bytes_max: (space / space_divisor).max(segment_bytes.min(space)),
-        gain_bytes_min: match (is_under_pressure, packs) {
+        gain_bytes_min: match (is_under_pressure, has_pins) {
             // A minimum for each volume would have no bound on its sum.
             _ if need.part >= 1.0 => 0,
 

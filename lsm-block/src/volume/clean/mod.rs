@@ -32,7 +32,7 @@ use crate::index::{IndexError, PassLimits};
 use crate::store::{Cooling, Need, Permit, StoreError};
 use copy::{Copy, Survey, Victim};
 use futures::FutureExt;
-use limits::{BURST_ROOM_FROM, NEARLY_FULL, PASS_DIVISOR, has_garbage, limits, may_pack};
+use limits::{BURST_ROOM_FROM, NEARLY_FULL, PASS_DIVISOR, has_garbage, limits};
 use load::Load;
 use migrate::Migration;
 use pace::Pace;
@@ -304,11 +304,15 @@ impl Cleaner {
     pub(super) fn start(&mut self, cx: &Context) {
         self.begins_at = cx.shared.env.now().after(cx.shared.tuning.clean_after);
         cx.after(cx.shared.tuning.clean_after, Event::Clean(CleanEvent::Timer));
-        self.add_up(cx);
         let (index, plenty) = (&cx.shared.index, Need { copy_bytes: u64::MAX, ..Need::default() });
+        // With pins or a long live list, the figures do not show yet whether there is work.
+        let must_count = index.newest_pin() > 0 || index.has_lagging_figures();
         let limits = limits(&cx.shared, plenty, has_garbage(index));
-        cx.shared
-            .set_settled(!index.has_uncounted_pins() && index.victims(&BTreeSet::new(), limits, |_| true).is_empty());
+        cx.shared.set_settled(!must_count && index.victims(&BTreeSet::new(), limits, |_| true).is_empty());
+        self.add_up(cx);
+        if must_count {
+            cx.shared.wake_cleaner();
+        }
     }
 
     /// The volume is closing. Nothing waits for a copy in progress: the next owner deletes it.
@@ -477,7 +481,7 @@ impl Cleaner {
         // A full pool may have postponed them.
         volume.checkpoints.plan_steps(shared);
         self.newest_pin = index.newest_pin();
-        if is_outdated && may_pack(index) {
+        if is_outdated && self.newest_pin > 0 {
             // Until then, what guests have overwritten is reported as garbage, although snapshots may keep it.
             volume.checkpoints.schedule_reclaim(cx);
         }

@@ -82,10 +82,6 @@ impl Recovery<'_> {
             match self.config.registers.mark_suspect(volume, reason).await {
                 Ok(()) => return Ok(()),
                 Err(RegisterError::NoAnswer) => self.config.env.sleep(REPEAT_AFTER).await,
-                Err(RegisterError::Invalid) => {
-                    tracing::error!(%volume, "the suspect mark cannot be stored until every host is upgraded");
-                    return Ok(());
-                }
                 Err(error) => return Err(error.into()),
             }
         }

@@ -107,10 +107,12 @@ impl Tiering {
 
     /// A volume that was opened only for background work stays open while this is not zero.
     fn publish_remaining(&self, shared: &Shared) {
-        if !publish_recall(shared) {
-            let is_busy = self.is_uploading || !self.uploaded.is_empty();
-            shared.tiering_bytes.store(if is_busy { shared.index.stored_bytes() } else { 0 }, Ordering::Relaxed);
-        }
+        let bytes = match shared.store.cooling() {
+            Cooling::Back => shared.index.bytes_to_recall(),
+            _ if self.is_uploading || !self.uploaded.is_empty() => shared.index.stored_bytes(),
+            _ => 0,
+        };
+        shared.tiering_bytes.store(bytes, Ordering::Relaxed);
     }
 
     fn upload_oldest(&mut self, cx: &Context, checkpoints: &mut Checkpointer, age: Duration) {
@@ -149,15 +151,6 @@ impl Tiering {
         self.publish_remaining(&cx.shared);
         free_shards(cx, names);
     }
-}
-
-/// Publishes what is left to recall, and returns whether the policy asks for that.
-pub(super) fn publish_recall(shared: &Shared) -> bool {
-    let recalls = shared.store.cooling() == Cooling::Back;
-    if recalls {
-        shared.tiering_bytes.store(shared.index.bytes_to_recall(), Ordering::Relaxed);
-    }
-    recalls
 }
 
 pub(super) fn watch_policy(cx: &Context) {

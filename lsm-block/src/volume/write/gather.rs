@@ -53,7 +53,7 @@ fn band_of(blocks: impl Iterator<Item = usize>, k: usize) -> Option<usize> {
 impl Writer {
     /// Only what goes through the journal is compressed at its seal.
     fn may_write_bands(&self) -> bool {
-        self.shared.bands.load(Ordering::Relaxed) && self.shared.tuning.write_paths.bands && !self.shared.compresses()
+        self.shared.tuning.write_paths.bands && !self.shared.compresses()
     }
 
     fn waiting_blocks(&self) -> impl Iterator<Item = usize> {
