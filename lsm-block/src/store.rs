@@ -237,13 +237,9 @@ pub struct Move {
     pub turn: Option<Permit>,
 }
 
-/// Work that no guest waits for. Of one kind the urgent one comes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// Work that no guest waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Positions are missing, and with one more loss so is data.
-    UrgentRepair,
-    /// Positions are missing.
-    Repair,
     /// Garbage is in the way of guests' writes.
     UrgentCleaning,
     /// Garbage takes room that nobody needs yet.

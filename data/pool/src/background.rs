@@ -1,16 +1,20 @@
 //! Admission of work that no guest waits for (docs/design/placement.md#rebuild).
 //! It only bounds that work: the devices' schedulers throttle it.
 
+use crate::config::WorkLimits;
 use crate::pool::Shared;
 use crate::read::Reading;
 use crate::slots::{Demand, Grant, Resource, Slot};
 use crate::view::{Link, View};
+use lsm_block::segment::SEGMENT_BYTES;
 use lsm_block::store::{Permit, Work};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::mem::DropGuard;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use xsan_env::{Buf, Moment};
+use xsan_env::runtime::BoxFuture;
+use xsan_env::{Buf, Moment, Mutex};
 use xsan_erasure::Stripe;
 use xsan_types::{PgId, VolumeId};
 use xsan_wire::node::{NodeError, Priority};
@@ -28,58 +32,55 @@ const PASSED_FOR: Duration = Duration::from_secs(10);
 pub(crate) struct Background {
     scrubs: Arc<Semaphore>,
     coolings: Arc<Semaphore>,
+    /// The cleaners' copies (docs/design/space.md#pressure). Urgent ones have permits of their own, so that they never wait behind
+    /// throttled ones.
+    urgent_copies: Arc<Semaphore>,
+    copies: Arc<Semaphore>,
     /// How many segments each volume has offered for repair. No count is zero.
     offered: Mutex<BTreeMap<VolumeId, usize>>,
 }
 
-impl Default for Background {
-    fn default() -> Self {
-        let [scrubs, coolings] = [1, 2].map(|count| Arc::new(Semaphore::new(count)));
-        Self { scrubs, coolings, offered: Mutex::default() }
-    }
-}
-
 impl Background {
-    fn offered(&self) -> MutexGuard<'_, BTreeMap<VolumeId, usize>> {
-        self.offered.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn new(limits: WorkLimits) -> Self {
+        let urgent = urgent_copies(limits);
+        let [scrubs, coolings, urgent_copies, copies] =
+            [1, 2, urgent, urgent / 2].map(|count| Arc::new(Semaphore::new(count)));
+        Self { scrubs, coolings, urgent_copies, copies, offered: Mutex::default() }
+    }
+
+    /// Permits are granted in the order of the requests, so volumes share them evenly.
+    pub(crate) fn turn(&self, work: Work) -> BoxFuture<'static, Permit> {
+        let permits = Arc::clone(match work {
+            Work::Scrub => &self.scrubs,
+            Work::Cooling => &self.coolings,
+            Work::Cleaning => &self.copies,
+            Work::UrgentCleaning => &self.urgent_copies,
+        });
+        Box::pin(async move { Box::new(permits.acquire_owned().await.expect("it is never closed")) as Permit })
     }
 }
 
-/// See `SegmentStore::turn`.
-pub(crate) async fn turn(shared: Arc<Shared>, work: Work) -> Permit {
-    let permits = match work {
-        Work::Scrub => &shared.background.scrubs,
-        Work::Cooling => &shared.background.coolings,
-        Work::Cleaning | Work::UrgentCleaning => return shared.copies.permit(work == Work::UrgentCleaning).await,
-        // A repair is admitted when its disks are known.
-        Work::Repair | Work::UrgentRepair => return Box::new(()),
-    };
-    Box::new(Arc::clone(permits).acquire_owned().await.expect("the semaphore is never closed"))
+/// A copy holds one segment. One more than the workers keeps them busy while a copy waits for disks.
+fn urgent_copies(limits: WorkLimits) -> usize {
+    let fit = usize::try_from(limits.bytes / (2 * SEGMENT_BYTES)).unwrap_or(usize::MAX);
+    (limits.workers + 1).min(fit).max(2)
 }
 
 /// See `SegmentStore::fills_at_once`. One volume can use all disks, and many volumes share them.
 pub(crate) fn fills_at_once(shared: &Shared) -> usize {
     let disks = shared.view().links().iter().filter(|link| link.up).count();
-    (disks * SEGMENTS_PER_DISK / shared.background.offered().len().max(1)).max(SEGMENTS_MIN)
+    (disks * SEGMENTS_PER_DISK / shared.background.offered.lock().len().max(1)).max(SEGMENTS_MIN)
 }
 
-/// Counts a segment as offered for repair while it lives.
-pub(crate) struct Offered(Arc<Shared>, VolumeId);
-
-impl Offered {
-    pub(crate) fn new(shared: &Arc<Shared>, volume: VolumeId) -> Self {
-        *shared.background.offered().entry(volume).or_default() += 1;
-        Self(Arc::clone(shared), volume)
-    }
-}
-
-impl Drop for Offered {
-    fn drop(&mut self) {
-        let mut offered = self.0.background.offered();
-        if let Some(count) = offered.remove(&self.1).filter(|count| *count > 1) {
-            offered.insert(self.1, count - 1);
+/// Counts a segment as offered for repair until the result is dropped.
+pub(crate) fn offer(shared: &Arc<Shared>, volume: VolumeId) -> impl Sized + use<> {
+    *shared.background.offered.lock().entry(volume).or_default() += 1;
+    DropGuard::new(Arc::clone(shared), move |shared| {
+        let mut offered = shared.background.offered.lock();
+        if let Some(count) = offered.remove(&volume).filter(|count| *count > 1) {
+            offered.insert(volume, count - 1);
         }
-    }
+    })
 }
 
 /// The place in a queue of a repair that arrives `now`. The delay is bounded, because the leader closes a volume without progress.
@@ -171,5 +172,16 @@ impl RepairPermit {
     /// Releases the memory of the sources: only `bytes` of computed shards remain.
     pub(crate) fn keep_memory(&self, bytes: u64) {
         self.grant.keep_memory(bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_grow_with_the_workers_and_the_memory_budget() {
+        let copies = |(budget_gib, workers): (u64, usize)| urgent_copies(WorkLimits::new(budget_gib << 30, workers));
+        assert_eq!([(0, 0), (2, 2), (2, 64), (11, 8), (11, 64)].map(copies), [2, 3, 4, 9, 22]);
     }
 }

@@ -4,8 +4,9 @@
 
 use crate::pool::Shared;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::mem::DropGuard;
 use tokio::sync::Notify;
+use xsan_env::Mutex;
 use xsan_types::{DeviceId, PgId};
 
 /// One device may hold this fraction of the memory of seals.
@@ -18,13 +19,9 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    fn bytes(&self) -> MutexGuard<'_, BTreeMap<DeviceId, u64>> {
-        self.bytes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a shard for each device, unless one of them is at the limit.
     fn try_add(&self, devices: &[Option<DeviceId>], shard_bytes: u64, limit: u64) -> bool {
-        let mut bytes = self.bytes();
+        let mut bytes = self.bytes.lock();
         let fits = devices.iter().flatten().all(|device| bytes.get(device).is_none_or(|&queued| queued < limit));
         if fits {
             devices.iter().flatten().for_each(|device| *bytes.entry(*device).or_default() += shard_bytes);
@@ -33,31 +30,20 @@ impl Backlog {
     }
 }
 
-/// A shard in the backlog of its device, until this is dropped.
-pub(crate) struct Queued<'a> {
-    backlog: &'a Backlog,
-    device: DeviceId,
-    bytes: u64,
-}
-
-impl Drop for Queued<'_> {
-    fn drop(&mut self) {
-        self.backlog.bytes().entry(self.device).and_modify(|queued| *queued -= self.bytes);
-        self.backlog.shrunk.notify_waiters();
-    }
-}
-
-/// Waits until every online device of a group takes one more shard. Returns an entry for each position.
+/// Waits until every online device of a group takes one more shard. Returns a guard for each position, which counts its shard.
 /// The writes to a device end when it goes offline, so that also ends the wait.
-pub(crate) async fn admit(shared: &Shared, pg: PgId, shard_bytes: u64) -> Vec<Option<Queued<'_>>> {
+pub(crate) async fn admit(shared: &Shared, pg: PgId, shard_bytes: u64) -> Vec<Option<impl Sized>> {
     let (backlog, limit) = (&shared.backlog, (shared.config.encode_bytes_max / DEVICE_DIVISOR).max(1));
     loop {
         let (shrunk, view) = (backlog.shrunk.notified(), shared.view());
         let positions = 0..shared.scheme().width();
         let devices: Vec<_> = positions.map(|index| view.up_position(pg, index).map(|link| link.device)).collect();
         if backlog.try_add(&devices, shard_bytes, limit) {
-            let queued = |device| Queued { backlog, device, bytes: shard_bytes };
-            return devices.into_iter().map(|device| device.map(queued)).collect();
+            let written = move |device| {
+                backlog.bytes.lock().entry(device).and_modify(|queued| *queued -= shard_bytes);
+                backlog.shrunk.notify_waiters();
+            };
+            return devices.into_iter().map(|device| Some(DropGuard::new(device?, written))).collect();
         }
         shrunk.await;
     }

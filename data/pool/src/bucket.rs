@@ -4,10 +4,10 @@ use crate::pool::Shared;
 use crate::read;
 use lsm_block::store::{Cooling, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, Moment};
+use xsan_env::{Buf, Moment, Mutex, RwLock};
 use xsan_types::{SegmentName, VolumeId};
 
 /// How often something is read that turns out to be wrong.
@@ -60,7 +60,7 @@ pub trait Bucket: Send + Sync + 'static {
 #[derive(Default)]
 pub(crate) struct Cold {
     setting: RwLock<(Cooling, Option<Arc<dyn Bucket>>)>,
-    troubles: Mutex<Troubles>,
+    pub(crate) troubles: Mutex<Troubles>,
     /// When an object was first missing after its upload, since the last one that was found.
     missing_since: Mutex<Option<Moment>>,
 }
@@ -74,48 +74,41 @@ pub struct Troubles {
     pub writes: Option<(Moment, String)>,
 }
 
-#[derive(Clone, Copy)]
-enum Kind {
-    Read,
-    Write,
-}
-
 impl Cold {
     pub(crate) fn set(&self, cooling: Cooling, bucket: Option<Arc<dyn Bucket>>) {
-        *self.setting.write().unwrap_or_else(PoisonError::into_inner) = (cooling, bucket);
-        *self.troubles() = Troubles::default();
+        *self.setting.write() = (cooling, bucket);
+        *self.troubles.lock() = Troubles::default();
     }
 
     pub(crate) fn cooling(&self) -> Cooling {
-        self.setting.read().unwrap_or_else(PoisonError::into_inner).0
+        self.setting.read().0
     }
 
     pub(crate) fn bucket(&self) -> Option<Arc<dyn Bucket>> {
-        self.setting.read().unwrap_or_else(PoisonError::into_inner).1.clone()
-    }
-
-    pub(crate) fn troubles(&self) -> MutexGuard<'_, Troubles> {
-        self.troubles.lock().unwrap_or_else(PoisonError::into_inner)
+        self.setting.read().1.clone()
     }
 
     /// Whether the object of an upload that `began` then may have been deleted with its volume. The bucket is blamed only if it
     /// also loses a later upload.
     fn may_be_deleted(&self, is_missing: bool, began: Moment, now: Moment) -> bool {
-        let mut since = self.missing_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.missing_since.lock();
         *since = is_missing.then(|| since.unwrap_or(now));
         since.is_some_and(|since| began <= since)
     }
 
-    fn note<T>(&self, kind: Kind, now: Moment, answer: Result<T, String>) -> Result<T, StoreError> {
-        let mut troubles = self.troubles();
-        let trouble = match kind {
-            Kind::Read => &mut troubles.reads,
-            Kind::Write => &mut troubles.writes,
-        };
-        let since = trouble.as_ref().map_or(now, |(since, _)| *since);
-        *trouble = answer.as_ref().err().map(|reason| (since, reason.clone()));
-        answer.map_err(|reason| StoreError::Bucket { reason })
+    fn note_read<T>(&self, now: Moment, answer: Result<T, String>) -> Result<T, StoreError> {
+        note(&mut self.troubles.lock().reads, now, answer)
     }
+
+    fn note_write<T>(&self, now: Moment, answer: Result<T, String>) -> Result<T, StoreError> {
+        note(&mut self.troubles.lock().writes, now, answer)
+    }
+}
+
+fn note<T>(trouble: &mut Option<(Moment, String)>, now: Moment, answer: Result<T, String>) -> Result<T, StoreError> {
+    let since = trouble.as_ref().map_or(now, |(since, _)| *since);
+    *trouble = answer.as_ref().err().map(|reason| (since, reason.clone()));
+    answer.map_err(|reason| StoreError::Bucket { reason })
 }
 
 fn none<T: Send + 'static>() -> StoreResult<T> {
@@ -133,9 +126,9 @@ pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) 
             });
         }
         let began = shared.env.now();
-        shared.cold.note(Kind::Write, began, bucket.put(segment, body.clone()).await)?;
+        shared.cold.note_write(began, bucket.put(segment, body.clone()).await)?;
         let length = body.iter().map(|piece| piece.len() as u64).sum();
-        let found = shared.cold.note(Kind::Write, shared.env.now(), bucket.get(segment, 0..length, true).await)?;
+        let found = shared.cold.note_write(shared.env.now(), bucket.get(segment, 0..length, true).await)?;
         let is_intact = found.as_ref().is_some_and(|found| is_same(found, &body));
         if let Some(found) = found.as_ref().filter(|_| is_intact) {
             let offset = found.len().saturating_sub(TAIL_BYTES);
@@ -153,7 +146,7 @@ pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) 
             return Ok(());
         }
         let reason = format!("the bucket returned other data than was stored for {segment}");
-        shared.cold.note(Kind::Write, shared.env.now(), Err(reason))
+        shared.cold.note_write(shared.env.now(), Err(reason))
     })
 }
 
@@ -194,7 +187,7 @@ async fn from_bucket(
             },
             answer => answer,
         };
-        match shared.cold.note(Kind::Read, shared.env.now(), answer)? {
+        match shared.cold.note_read(shared.env.now(), answer)? {
             // No device that returns can help: too many lack the segment, or they free its shards.
             None if error == StoreError::NotFound || read.is_cold => break,
             None => return Err(error),
@@ -217,7 +210,7 @@ pub(crate) fn delete(shared: &Arc<Shared>, segments: Vec<SegmentName>) {
     let shared = Arc::clone(shared);
     drop(shared.env.clone().spawn("bucket-delete", async move {
         let deleted = bucket.delete(segments).await;
-        if let Err(error) = shared.cold.note(Kind::Write, shared.env.now(), deleted) {
+        if let Err(error) = shared.cold.note_write(shared.env.now(), deleted) {
             tracing::info!(%error, "cannot delete garbage from the bucket now");
         }
     }));
@@ -230,7 +223,7 @@ pub(crate) fn list(
     let (shared, Some(bucket)) = (Arc::clone(shared), shared.cold.bucket()) else { return none() };
     Box::pin(async move {
         let names = ask(&*bucket).await;
-        shared.cold.note(Kind::Write, shared.env.now(), names)
+        shared.cold.note_write(shared.env.now(), names)
     })
 }
 

@@ -3,8 +3,9 @@
 use crate::bucket;
 use crate::pool::Shared;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use xsan_env::Mutex;
 use xsan_types::SegmentName;
 
 /// How often kept objects are checked for their release.
@@ -21,10 +22,6 @@ impl Garbage {
     pub(crate) fn is_kept(&self) -> bool {
         self.may_be_needed.get().is_some_and(|may_be_needed| may_be_needed())
     }
-
-    fn objects(&self) -> MutexGuard<'_, BTreeSet<SegmentName>> {
-        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Deletes objects now or later. All histories share the bucket, so even a new name may be another one's.
@@ -32,7 +29,7 @@ pub(crate) fn delete_objects(shared: &Arc<Shared>, segments: Vec<SegmentName>) {
     if segments.is_empty() || shared.cold.bucket().is_none() || !shared.garbage.is_kept() {
         return bucket::delete(shared, segments);
     }
-    let mut objects = shared.garbage.objects();
+    let mut objects = shared.garbage.objects.lock();
     if objects.is_empty() {
         drop(shared.env.spawn("kept objects", release(Arc::clone(shared))));
     }
@@ -43,6 +40,6 @@ async fn release(shared: Arc<Shared>) {
     while shared.garbage.is_kept() {
         shared.env.sleep(CHECK_EVERY).await;
     }
-    let objects = std::mem::take(&mut *shared.garbage.objects());
+    let objects = std::mem::take(&mut *shared.garbage.objects.lock());
     bucket::delete(&shared, objects.into_iter().collect());
 }

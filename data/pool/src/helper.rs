@@ -114,7 +114,7 @@ async fn choose(
     holes: &Holes,
 ) -> Option<(Grant, Option<Arc<dyn Helper>>)> {
     let mut targets: Vec<_> = holes.0.iter().filter_map(|hole| view.up_position(segment.pg, hole.0.into())).collect();
-    targets.retain(|link| !shared.full.devices().contains(&link.device));
+    targets.retain(|link| !shared.full.devices.lock().contains(&link.device));
     let sources = background::sources(shared, view, segment.pg, |index| holes.0.contains(&ShardIndex(index as u8)));
     // The targets of a lost disk may all be on one node. If that computed, its link would carry k times what was lost.
     let can_compute = |link: &&Arc<Link>| link.helper.is_some() || link.is_local;

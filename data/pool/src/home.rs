@@ -11,12 +11,12 @@ use lsm_block::store::{
     SegmentStore, StoreError, StoreResult, Work,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 use tokio::sync::watch;
-use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
+use xsan_env::{Buf, RwLock};
 use xsan_types::{
     Appended, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView,
     SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
@@ -29,22 +29,22 @@ pub struct Pools(Arc<RwLock<BTreeMap<PoolId, Arc<Pool>>>>);
 impl Pools {
     /// One of them.
     pub fn get(&self, id: PoolId) -> Option<Arc<Pool>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.0.read().get(&id).cloned()
     }
 
     /// All of them.
     pub fn all(&self) -> BTreeMap<PoolId, Arc<Pool>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     /// One more.
     pub fn add(&self, pool: Arc<Pool>) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(pool.id(), pool);
+        self.0.write().insert(pool.id(), pool);
     }
 
     /// One is gone.
     pub fn remove(&self, id: PoolId) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        self.0.write().remove(&id);
     }
 }
 
@@ -89,7 +89,7 @@ impl HomeStore {
     /// New data goes to this pool from now on, if the map that says so is no older than what is known. The volume is told.
     pub fn move_to(&self, pool: Arc<Pool>, since: Epoch) {
         {
-            let mut home = self.home.write().unwrap_or_else(PoisonError::into_inner);
+            let mut home = self.home.write();
             if home.0.pool == pool.id() || since.0 < home.0.change {
                 return;
             }
@@ -99,7 +99,7 @@ impl HomeStore {
     }
 
     fn at_home(&self) -> Arc<Pool> {
-        Arc::clone(&self.home.read().unwrap_or_else(PoisonError::into_inner).1)
+        Arc::clone(&self.home.read().1)
     }
 
     /// The pool of a placement group. Of one that is gone the home knows nothing, and says so.
@@ -201,7 +201,7 @@ impl SegmentStore for HomeStore {
     }
 
     fn home(&self) -> Home {
-        let (known, pool) = &*self.home.read().unwrap_or_else(PoisonError::into_inner);
+        let (known, pool) = &*self.home.read();
         // A pool can get its index pool at any time.
         Home { change: known.change, ..pool.home() }
     }
@@ -290,7 +290,7 @@ impl SegmentStore for HomeStore {
 
     fn revisions(&self) -> Option<Arc<lsm_block::store::Revisions>> {
         // The pools get a new map one after the other, so only the oldest applies to all.
-        let pools = self.pools.0.read().unwrap_or_else(PoisonError::into_inner);
+        let pools = self.pools.0.read();
         let all = pools.values().map(|pool| pool.shared().view().revisions.clone());
         all.min_by_key(|revisions| revisions.as_ref().map(|it| it.number))?
     }

@@ -20,7 +20,6 @@ mod backlog;
 mod balance;
 mod bucket;
 mod config;
-mod copies;
 mod degraded;
 mod encode;
 mod error;

@@ -4,11 +4,12 @@
 
 use crate::slots::Slots;
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::DeviceId;
 
 /// One read in so many is timed: two clock readings are a third of what a read costs the pool.
@@ -39,7 +40,7 @@ pub struct Loads {
 
 impl Loads {
     pub(crate) fn of(&self, device: DeviceId) -> Arc<Load> {
-        Arc::clone(self.devices.lock().unwrap_or_else(PoisonError::into_inner).entry(device).or_default())
+        Arc::clone(self.devices.lock().entry(device).or_default())
     }
 }
 
@@ -68,7 +69,7 @@ pub(crate) struct TimedRead<'a> {
 
 impl TimedRead<'_> {
     pub(crate) fn end(self, now: Moment) {
-        let mut reads = self.load.shard_reads();
+        let mut reads = self.load.shard_reads.lock();
         reads.mean_us = reads.faded_mean_us(self.began).midpoint(now.since(self.began).as_micros() as u64);
         (reads.ended, reads.silent_since) = (now, now);
     }
@@ -76,9 +77,12 @@ impl TimedRead<'_> {
 
 impl Drop for TimedRead<'_> {
     fn drop(&mut self) {
-        self.load.shard_reads().running -= 1;
+        self.load.shard_reads.lock().running -= 1;
     }
 }
+
+/// The load of a device, which counts a read while this lives.
+pub(crate) type InFlight = DropGuard<Arc<Load>, fn(Arc<Load>)>;
 
 /// Load and latency of one device, over all maps.
 pub(crate) struct Load {
@@ -131,6 +135,18 @@ impl Load {
         self.inflight.load(Ordering::Relaxed)
     }
 
+    /// Counts a read as in flight until the result is dropped.
+    pub(crate) fn begin_read(self: &Arc<Self>) -> InFlight {
+        self.inflight.fetch_add(1, Ordering::Relaxed);
+        DropGuard::new(Arc::clone(self), |load| _ = load.inflight.fetch_sub(1, Ordering::Relaxed))
+    }
+
+    /// Marks the device as late until the result is dropped.
+    pub(crate) fn mark_late(&self) -> impl Sized {
+        self.late.fetch_add(1, Ordering::Relaxed);
+        DropGuard::new(&self.late, |late| _ = late.fetch_sub(1, Ordering::Relaxed))
+    }
+
     /// Whether some read is late right now.
     pub(crate) fn is_late(&self) -> bool {
         self.late.load(Ordering::Relaxed) > 0
@@ -178,23 +194,19 @@ impl Load {
 
     /// How long a repair can expect to wait for a shard. It includes the queue that other hosts and guests cause.
     pub(crate) fn shard_read_us(&self, now: Moment) -> u64 {
-        let reads = self.shard_reads();
+        let reads = self.shard_reads.lock();
         let silent = if reads.running > 0 { now.since(reads.silent_since).as_micros() as u64 } else { 0 };
         reads.faded_mean_us(now).max(silent).max(SHARD_READ_US_MIN)
     }
 
     /// Counts a read of a repair.
     pub(crate) fn begin_shard_read(&self, now: Moment) -> TimedRead<'_> {
-        let mut reads = self.shard_reads();
+        let mut reads = self.shard_reads.lock();
         if reads.running == 0 {
             reads.silent_since = now;
         }
         reads.running += 1;
         TimedRead { load: self, began: now }
-    }
-
-    fn shard_reads(&self) -> MutexGuard<'_, ShardReads> {
-        self.shard_reads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -242,38 +254,6 @@ impl HedgeBudget {
     pub(crate) fn spend(&self) -> bool {
         let pay = |saved| (saved >= HEDGE_PRICE).then_some(saved - HEDGE_PRICE);
         self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
-    }
-}
-
-/// Counts a read as in flight while it lives.
-pub(crate) struct InFlight(Arc<Load>);
-
-impl InFlight {
-    pub(crate) fn new(load: &Arc<Load>) -> Self {
-        load.inflight.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(load))
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.inflight.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Marks a device as late while it lives.
-pub(crate) struct Late(Arc<Load>);
-
-impl Late {
-    pub(crate) fn new(load: &Arc<Load>) -> Self {
-        load.late.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(load))
-    }
-}
-
-impl Drop for Late {
-    fn drop(&mut self) {
-        self.0.late.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

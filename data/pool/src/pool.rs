@@ -1,20 +1,18 @@
 //! The pool itself: what it holds, and the trait it implements.
 
-use crate::background::{self, Background, Offered};
+use crate::background::{self, Background};
 use crate::backlog::Backlog;
 use crate::bucket::{self, Bucket, Cold, Troubles};
 use crate::config::PoolConfig;
-use crate::copies::Copies;
 use crate::error::PoolError;
 use crate::garbage::{self, Garbage};
 use crate::helper::{self, Filled, Order};
 use crate::load::{self, HedgeBudget};
 use crate::put::Claim;
-use crate::room::{Full, MakingRoom};
+use crate::room::Full;
 use crate::salvage::Salvages;
 use crate::stand_ins::{self, Ledger};
 use crate::stats::{PoolStats, Stats};
-use crate::suspects::Suspects;
 use crate::view::{JournalRank, PoolView, View};
 use crate::{holes, members, plan, read, rows, seal, task};
 use lsm_block::segment::Band;
@@ -25,12 +23,12 @@ use lsm_block::store::{
 };
 use std::collections::BTreeSet;
 use std::convert::identity;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, BufPool, Env};
+use xsan_env::{Buf, BufPool, Env, Mutex, RwLock};
 use xsan_erasure::{Codec, Stripe};
 use xsan_types::{
     Appended, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView,
@@ -67,10 +65,10 @@ pub(crate) struct Shared {
     /// In units of [`BUDGET_UNIT`]; fair.
     encode_budget: Semaphore,
     pub(crate) backlog: Backlog,
-    pub(crate) copies: Copies,
     pub(crate) repairs: Arc<Semaphore>,
     pub(crate) salvages: Salvages,
-    pub(crate) suspects: Suspects,
+    /// Shards that are being verified, or were recently.
+    pub(crate) suspects: Arc<Mutex<BTreeSet<ShardId>>>,
     pub(crate) full: Full,
     pub(crate) background: Background,
     pub(crate) cold: Cold,
@@ -97,12 +95,11 @@ impl Pool {
                 hedges: HedgeBudget::new(),
                 encode_budget: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
                 backlog: Backlog::default(),
-                copies: Copies::new(config.limits),
                 repairs: Arc::new(Semaphore::new(REPAIRS_MAX)),
                 salvages: Salvages::new(),
-                suspects: Suspects::default(),
+                suspects: Arc::default(),
                 full: Full::default(),
-                background: Background::default(),
+                background: Background::new(config.limits),
                 cold: Cold::default(),
                 garbage: Garbage::default(),
                 env,
@@ -136,7 +133,7 @@ impl Pool {
     /// The map does not fit the scheme; the pool keeps the one it has.
     pub fn set_view(&self, map: Arc<PoolView>) -> Result<(), PoolError> {
         let shared = &self.shared;
-        let mut current = shared.map.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = shared.map.lock();
         if map.epoch < current.epoch {
             return Ok(());
         }
@@ -144,16 +141,16 @@ impl Pool {
         let is_change = map.differs(&current);
         // Another process may have met them first.
         let full = map.devices.iter().filter(|(_, device)| device.is_full).map(|(id, _)| *id);
-        let newly_full: Vec<DeviceId> = full.filter(|id| shared.full.devices().insert(*id)).collect();
+        let newly_full: Vec<DeviceId> = full.filter(|id| shared.full.devices.lock().insert(*id)).collect();
         *current = map;
         shared.judge_room(&view);
         // Appends use the reserve of a disk that is known to be full, so no refusal would move their journals.
         let can_move = newly_full.iter().any(|id| view.link(*id).is_some()) && !shared.full.is_everywhere();
-        *shared.view.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(view);
+        *shared.view.write() = Arc::new(view);
         if is_change || can_move {
             shared.report_changes();
         }
-        if !shared.full.devices().is_empty() {
+        if !shared.full.devices.lock().is_empty() {
             // While nobody writes, nobody else notices that there is room again.
             let shared = Arc::clone(shared);
             drop(shared.env.clone().spawn("room", async move { shared.look_for_room().await }));
@@ -180,13 +177,13 @@ impl Pool {
     /// Names the devices whose hosts are about to stop, and returns whether that is a change. The caller then tells the volumes:
     /// as a change of the map, it would make all of them check their shards.
     pub fn set_departing(&self, devices: &BTreeSet<DeviceId>) -> bool {
-        let mut departing = self.shared.departing.write().unwrap_or_else(PoisonError::into_inner);
+        let mut departing = self.shared.departing.write();
         std::mem::replace(&mut *departing, devices.clone()) != *devices
     }
 
     /// Sets whether new data goes without stand-ins, unless the pool requires them (docs/design/space.md#outages).
     pub fn waive_stand_ins(&self, is_waived: bool) {
-        let before = self.shared.full.waiver().replace(is_waived);
+        let before = self.shared.full.waiver.lock().replace(is_waived);
         if before == Some(true) && !is_waived {
             tracing::info!(pool = %self.id(), "stand-ins are written again");
             self.report_changes();
@@ -195,7 +192,7 @@ impl Pool {
 
     /// Whether a device had no space for new data when it was last asked.
     pub fn is_device_full(&self, device: DeviceId) -> bool {
-        self.shared.full.devices().contains(&device)
+        self.shared.full.devices.lock().contains(&device)
     }
 
     /// Whether some group has all its positions online, and none on a full device.
@@ -205,7 +202,7 @@ impl Pool {
 
     /// What is wrong with the bucket.
     pub fn bucket_troubles(&self) -> Troubles {
-        self.shared.cold.troubles().clone()
+        self.shared.cold.troubles.lock().clone()
     }
 
     /// The epoch of the map in use.
@@ -246,7 +243,7 @@ impl Pool {
         bytes: u64,
         holes: Holes,
     ) -> StoreResult<Holes> {
-        let (shared, offered) = (Arc::clone(&self.shared), Offered::new(&self.shared, segment.volume));
+        let (shared, offered) = (Arc::clone(&self.shared), background::offer(&self.shared, segment.volume));
         task::run_beside(&self.worker_for(segment), "fill holes", async move {
             let _offered = offered;
             let left = helper::fill(Arc::clone(&shared), segment, bytes, holes.clone()).await?;
@@ -283,7 +280,7 @@ impl Pool {
 impl Shared {
     /// The map in use.
     pub(crate) fn view(&self) -> Arc<View> {
-        Arc::clone(&self.view.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.view.read())
     }
 
     pub(crate) fn scheme(&self) -> Scheme {
@@ -337,10 +334,6 @@ impl Shared {
         self.encode_budget.acquire_many(units).await.expect("the budget is never closed")
     }
 
-    fn departing(&self) -> RwLockReadGuard<'_, BTreeSet<DeviceId>> {
-        self.departing.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Devices for a journal set, whether or not they are departing.
     fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {
         let view = self.view();
@@ -348,7 +341,7 @@ impl Shared {
             |avoid: &[DeviceId]| plan::plan_set(&view, volume, avoid, self.members_wanted(), self.members_least());
         let planned = plan(avoid)?;
         let mut others = avoid.to_vec();
-        others.extend(self.full.devices().iter());
+        others.extend(self.full.devices.lock().iter());
         // The witness does not replace a device that is only full.
         if !planned.iter().filter_map(|device| view.link(*device)).any(|link| link.is_witness()) {
             others.extend(view.links().iter().filter(|link| link.is_witness()).map(|link| link.device));
@@ -401,7 +394,7 @@ impl SegmentStore for Pool {
         view.best_up == self.shared.scheme().width()
             && !view.has_journal_class
             // When a host stops, a flush would wait until the open rows have crossed the link to the witness.
-            && (view.witness.is_none() || self.shared.departing().is_empty())
+            && (view.witness.is_none() || self.shared.departing.read().is_empty())
     }
 
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
@@ -420,7 +413,7 @@ impl SegmentStore for Pool {
             return Ok(planned);
         }
         let mut others = avoid.to_vec();
-        others.extend(self.shared.departing().iter());
+        others.extend(self.shared.departing.read().iter());
         // A departing device still works, so it is better than a smaller set or a full device.
         let is_as_good = |staying: &Vec<DeviceId>| {
             staying.len() == planned.len() && staying.iter().all(|it| planned.contains(it) || !self.is_device_full(*it))
@@ -450,7 +443,7 @@ impl SegmentStore for Pool {
             &view.best,
             shared.config.id,
             (volume, number),
-            &full.devices(),
+            &full.devices.lock(),
             full.is_under_pressure(),
             |group| full.left_in(&view, group),
         )
@@ -592,7 +585,7 @@ impl SegmentStore for Pool {
 
     fn is_avoided(&self, device: DeviceId) -> bool {
         let view = self.shared.view();
-        let has_better = || self.set_size() <= plan::preferred_domains(&view, &self.shared.full.devices());
+        let has_better = || self.set_size() <= plan::preferred_domains(&view, &self.shared.full.devices.lock());
         self.is_device_full(device)
             || view.link(device).is_none_or(|link| {
                 link.leaving || link.is_witness() || link.journal_rank != JournalRank::Preferred && has_better()
@@ -600,7 +593,7 @@ impl SegmentStore for Pool {
     }
 
     fn is_departing(&self, device: DeviceId) -> bool {
-        self.shared.departing().contains(&device)
+        self.shared.departing.read().contains(&device)
     }
 
     fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool> {
@@ -648,11 +641,11 @@ impl SegmentStore for Pool {
     }
 
     fn make_room(&self) -> Permit {
-        Box::new(MakingRoom::begin(&self.shared))
+        self.shared.make_room()
     }
 
     fn turn(&self, work: Work) -> BoxFuture<'static, Permit> {
-        Box::pin(background::turn(Arc::clone(&self.shared), work))
+        self.shared.background.turn(work)
     }
 
     fn need(&self) -> BoxFuture<'static, Need> {

@@ -2,7 +2,7 @@
 //! buffer is the answer. Everything else (several units, late, away, damaged) is built around that.
 
 use crate::degraded::{self, Column, Own};
-use crate::load::{InFlight, Late, Load};
+use crate::load::InFlight;
 use crate::pool::Shared;
 use crate::repair;
 use crate::stand_ins::{self, Failed, Substitutes};
@@ -146,8 +146,7 @@ pub(crate) struct ShardRead {
     answer: NodeResult<Buf>,
     bytes: usize,
     started: Option<Moment>,
-    load: Arc<Load>,
-    _inflight: InFlight,
+    load: InFlight,
 }
 
 impl ShardRead {
@@ -166,7 +165,7 @@ impl ShardRead {
             true => link.node.read_shard_with(link.device, shard, offset, bytes as u32, priority),
             false => link.node.read_shard(link.device, shard, offset, bytes as u32),
         });
-        Some(Self { answer, bytes, started, load: Arc::clone(&link.load), _inflight: InFlight::new(&link.load) })
+        Some(Self { answer, bytes, started, load: link.load.begin_read() })
     }
 
     pub(crate) fn poll_answer(&mut self, shared: &Shared, context: &mut Context<'_>) -> Poll<Result<Buf, NodeError>> {
@@ -267,9 +266,9 @@ pub(crate) async fn read_unit(reading: &Reading, unit: &Unit, have: &[Column]) -
 /// Asks the other devices as well and takes what verifies first.
 async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Column]) -> Result<Buf, StoreError> {
     let shared = &*reading.shared;
-    let (started, load) = (first.started, Arc::clone(&first.load));
+    let (started, load) = (first.started, Arc::clone(&*first.load));
     // Guests do not wait for a device that is called late: each of their reads there becomes k more.
-    let late = (reading.wanted_by != WantedBy::Background).then(|| Late::new(&load));
+    let late = (reading.wanted_by != WantedBy::Background).then(|| load.mark_late());
     // Only so many reads may be hedged: when everything is slow, asking more often makes it slower.
     // But a device that stalls for good earns nothing more for those that wait for it.
     for _ in 0..HEDGE_ROUNDS_MAX {

@@ -8,11 +8,12 @@ use crate::view::{Link, View};
 use futures::future::join_all;
 use lsm_block::store::{Move, Need, Permit};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::DropGuard;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Mutex as AsyncMutex;
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::{DeviceId, PgId};
 use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, Priority, Room};
 
@@ -32,7 +33,7 @@ const TURNS_PER_SKIP: u64 = 4;
 /// What a pool knows of full devices.
 #[derive(Default)]
 pub(crate) struct Full {
-    devices: Mutex<BTreeSet<DeviceId>>,
+    pub(crate) devices: Mutex<BTreeSet<DeviceId>>,
     /// What copies could take of devices when they were asked last.
     left: Mutex<BTreeMap<DeviceId, u64>>,
     /// What the copies in flight will take of the reserve of each device.
@@ -44,7 +45,7 @@ pub(crate) struct Full {
     /// See [`Move::turn`].
     moving: Arc<AsyncMutex<()>>,
     /// See [`crate::Pool::waive_stand_ins`]. `None`: the leader has not said.
-    waiver: Mutex<Option<bool>>,
+    pub(crate) waiver: Mutex<Option<bool>>,
     /// The sector sizes that they reported then.
     sectors: Mutex<BTreeMap<DeviceId, u32>>,
     /// When one had more than before.
@@ -65,54 +66,17 @@ pub(crate) struct Full {
     pub(crate) seal: AsyncMutex<()>,
 }
 
-/// A volume that is making room, as long as this lives.
-pub(crate) struct MakingRoom(Arc<Shared>);
-
-impl MakingRoom {
-    pub(crate) fn begin(shared: &Arc<Shared>) -> Self {
-        shared.full.makers.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(shared))
-    }
-}
-
-impl Drop for MakingRoom {
-    fn drop(&mut self) {
-        self.0.full.makers.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Space in the reserve of a device, until it is written.
-pub(crate) struct ReserveClaim<'a> {
-    full: &'a Full,
-    device: DeviceId,
-    bytes: u64,
-}
-
-impl Drop for ReserveClaim<'_> {
-    fn drop(&mut self) {
-        *self.full.claimed.lock().unwrap_or_else(PoisonError::into_inner).entry(self.device).or_default() -= self.bytes;
-    }
-}
-
 impl Full {
-    pub(crate) fn devices(&self) -> MutexGuard<'_, BTreeSet<DeviceId>> {
-        self.devices.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn waiver(&self) -> MutexGuard<'_, Option<bool>> {
-        self.waiver.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// What is left of the device of a group that has least, as far as it is known. One that is away says nothing.
     pub(crate) fn left_in(&self, view: &View, group: u32) -> u64 {
-        let left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
+        let left = self.left.lock();
         let up = view.devices_of(group).filter(|device| view.link(*device).is_some_and(|link| link.up));
         up.filter_map(|device| left.get(&device).copied()).min().unwrap_or(0)
     }
 
     /// How many positions of a group responded when all devices were last asked.
     pub(crate) fn online_in(&self, view: &View, group: u32) -> usize {
-        let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        let silent = self.silent.lock();
         view.devices_of(group).filter(|device| view.link(*device).is_some() && !silent.contains(device)).count()
     }
 
@@ -123,15 +87,15 @@ impl Full {
     }
 
     pub(crate) fn sector(&self, device: DeviceId) -> Option<u32> {
-        self.sectors.lock().unwrap_or_else(PoisonError::into_inner).get(&device).copied()
+        self.sectors.lock().get(&device).copied()
     }
 
     fn note(&self, status: &DeviceStatus, now: Moment) {
-        self.sectors.lock().unwrap_or_else(PoisonError::into_inner).insert(status.device, status.sector);
+        self.sectors.lock().insert(status.device, status.sector);
         let left = status.for_copies();
-        let before = self.left.lock().unwrap_or_else(PoisonError::into_inner).insert(status.device, left);
+        let before = self.left.lock().insert(status.device, left);
         if before.is_some_and(|before| left > before) {
-            *self.grew.lock().unwrap_or_else(PoisonError::into_inner) = now;
+            *self.grew.lock() = now;
         }
     }
 
@@ -151,7 +115,7 @@ impl Full {
 
     /// Draws the conclusion for a map. Answers whether new data has no place any more, and had one before.
     pub(crate) fn judge(&self, view: &View) -> bool {
-        let devices = self.devices();
+        let devices = self.devices.lock();
         let everywhere = !devices.is_empty() && view.best.iter().all(|&group| view.lies_on(group, &devices));
         let was_everywhere = self.everywhere.swap(everywhere, Ordering::Relaxed);
         everywhere && !was_everywhere
@@ -167,19 +131,13 @@ impl Shared {
         status
     }
 
-    /// Claims `bytes` of the part of the reserve that copies may use, if `spared` bytes of that part remain.
-    pub(crate) async fn claim_reserve(
-        &self,
-        link: &Link,
-        bytes: u64,
-        spared: u64,
-    ) -> Result<ReserveClaim<'_>, NodeError> {
+    /// Claims `bytes` of the part of the reserve that copies may use, if `spared` bytes of that part remain. The claim ends
+    /// when the result is dropped.
+    pub(crate) async fn claim_reserve(&self, link: &Link, bytes: u64, spared: u64) -> Result<impl Sized, NodeError> {
         // Before the question: a write that ends meanwhile is then counted twice, and never missed.
-        let claimed = {
-            let mut claims = self.full.claimed.lock().unwrap_or_else(PoisonError::into_inner);
-            *claims.entry(link.device).and_modify(|sum| *sum += bytes).or_insert(bytes)
-        };
-        let claim = ReserveClaim { full: &self.full, device: link.device, bytes };
+        let claims = &self.full.claimed;
+        let claimed = *claims.lock().entry(link.device).and_modify(|sum| *sum += bytes).or_insert(bytes);
+        let claim = DropGuard::new(link.device, move |device| *claims.lock().entry(device).or_default() -= bytes);
         let status = self.ask_for_room(link).await.ok_or(NodeError::Unavailable)?;
         if status.for_copies() >= claimed + spared { Ok(claim) } else { Err(NodeError::NoSpace) }
     }
@@ -190,7 +148,7 @@ impl Shared {
         }
         let is_full = status.is_some_and(|status| !status.has_room());
         let is_news = {
-            let mut devices = self.full.devices();
+            let mut devices = self.full.devices.lock();
             if is_full { devices.insert(device) } else { devices.remove(&device) }
         };
         if is_news {
@@ -207,11 +165,11 @@ impl Shared {
     /// Asks all devices that were full.
     pub(crate) async fn look_for_room(&self) {
         let view = self.view();
-        let devices: Vec<DeviceId> = self.full.devices().iter().copied().collect();
+        let devices: Vec<DeviceId> = self.full.devices.lock().iter().copied().collect();
         for device in devices {
             match view.link(device) {
                 Some(link) => drop(self.ask_for_room(link).await),
-                None => drop(self.full.devices().remove(&device)),
+                None => drop(self.full.devices.lock().remove(&device)),
             }
         }
         self.judge_room(&view);
@@ -241,7 +199,7 @@ impl Shared {
             groups().filter_map(|devices| devices.map(DeviceStatus::spare_bytes).min()).fold(0, u64::saturating_add);
         let spare_bytes = (spare / view.best.len().max(1) as u64).saturating_mul(self.scheme().k() as u64);
         // Copies go where new segments go: to any group without a full device, or else to the one with most room.
-        let full = self.full.devices().clone();
+        let full = self.full.devices.lock().clone();
         let left = |group: &&u32| self.full.left_in(&view, **group);
         let open = view.best.iter().filter(|group| !view.lies_on(**group, &full)).map(|group| left(&group)).min();
         let left = open.or_else(|| view.best.iter().map(|group| left(&group)).max()).unwrap_or(0);
@@ -253,9 +211,9 @@ impl Shared {
             statuses.get(device).is_some_and(|status| !status.failed) && view.link(*device).is_some_and(|link| link.up)
         };
         let silent = view.links().iter().map(|link| link.device).filter(|device| !responds(device));
-        *self.full.silent.lock().unwrap_or_else(PoisonError::into_inner) = silent.collect();
+        *self.full.silent.lock() = silent.collect();
         levels.retain(|device, _| responds(device));
-        *self.full.levels.lock().unwrap_or_else(PoisonError::into_inner) = levels;
+        *self.full.levels.lock() = levels;
         let width = self.scheme().width();
         let online: Vec<usize> = view.best.iter().map(|&group| self.full.online_in(&view, group)).collect();
         let offline_part = 1.0 - online.iter().sum::<usize>() as f64 / (online.len() * width).max(1) as f64;
@@ -274,7 +232,7 @@ impl Shared {
     /// See [`lsm_block::SegmentStore::plan_move`].
     pub(crate) fn plan_move(&self, segments: &[(PgId, u64)], count_max: usize) -> Option<Move> {
         let (view, scheme) = (self.view(), self.scheme());
-        let levels = self.full.levels.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let levels = self.full.levels.lock().clone();
         let online = |group| view.devices_of(group).filter(|device| levels.contains_key(device)).collect();
         let groups: Vec<BTreeSet<DeviceId>> = view.groups().map(online).collect();
         // Offline devices have no price, so they would attract all moves.
@@ -304,9 +262,15 @@ impl Shared {
         }
     }
 
+    /// Counts a volume as making room until the result is dropped.
+    pub(crate) fn make_room(self: &Arc<Self>) -> Permit {
+        self.full.makers.fetch_add(1, Ordering::Relaxed);
+        Box::new(DropGuard::new(Arc::clone(self), |shared| _ = shared.full.makers.fetch_sub(1, Ordering::Relaxed)))
+    }
+
     /// Whether room is being made, by volumes of this process or others.
     pub(crate) fn makes_room(&self) -> bool {
-        let grew = *self.full.grew.lock().unwrap_or_else(PoisonError::into_inner);
+        let grew = *self.full.grew.lock();
         self.full.makers.load(Ordering::Relaxed) > 0 || self.env.now().since(grew) < GROWS_FOR
     }
 
@@ -331,7 +295,7 @@ pub(crate) fn insist<T: Send + 'static>(
     bytes: u64,
     call: impl Fn(&Link, Room) -> NodeResult<T> + Send + 'static,
 ) -> NodeResult<T> {
-    let is_full = shared.full.devices().contains(&link.device);
+    let is_full = shared.full.devices.lock().contains(&link.device);
     // Whoever takes the reserve unasked does not notice that it is being used up.
     let first = call(link, if is_full { Room::Reserve } else { Room::Free });
     let (shared, link) = (Arc::clone(shared), Arc::clone(link));

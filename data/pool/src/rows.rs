@@ -19,9 +19,9 @@ use lsm_block::segment::Band;
 use lsm_block::store::{RowWriter, StoreError, StoreResult};
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Notify, oneshot, watch};
-use xsan_env::{Buf, BufMut};
+use xsan_env::{Buf, BufMut, Mutex, MutexGuard};
 use xsan_types::{
     Appended, BLOCK_BYTES, DeviceId, FlushRequest, Incarnation, SEGMENT_BYTES_MAX, Scheme, SegmentName, ShardId,
     ShardIndex,
@@ -162,7 +162,7 @@ impl RowWriter for Rows {
         let inner = &self.0;
         let bytes: u64 = data.iter().map(|piece| piece.len() as u64).sum();
         let (done, answer) = oneshot::channel();
-        let mut state = inner.state();
+        let mut state = inner.state.lock();
         if let Some(error) = &state.failed {
             return refuse(error.clone());
         }
@@ -182,7 +182,7 @@ impl RowWriter for Rows {
     fn flush_requests(&self) -> Vec<FlushRequest> {
         let inner = &self.0;
         let (complete, finish) = {
-            let state = inner.state();
+            let state = inner.state.lock();
             (state.complete, state.finish)
         };
         if complete == 0 || finish == FinishState::Finished {
@@ -201,7 +201,7 @@ impl RowWriter for Rows {
     fn finish(&self, footer: Buf) -> StoreResult<()> {
         let inner = &self.0;
         let (done, answer) = oneshot::channel();
-        let mut state = inner.state();
+        let mut state = inner.state.lock();
         if let Some(error) = &state.failed {
             return refuse(error.clone());
         }
@@ -230,10 +230,6 @@ fn wait_for(answer: oneshot::Receiver<Result<bool, StoreError>>) -> StoreResult<
 }
 
 impl Inner {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn shard(&self, index: usize) -> ShardId {
         ShardId { segment: self.segment, index: ShardIndex(index as u8) }
     }
@@ -278,7 +274,7 @@ async fn run(inner: Arc<Inner>, mut work: Box<Work>) {
             return fail(&inner, *work, &error);
         }
         if work.is_idle() {
-            let mut state = inner.state();
+            let mut state = inner.state.lock();
             if state.queue.is_empty() {
                 state.work = Some(work);
                 return;
@@ -295,7 +291,7 @@ async fn step(
     pacer: &mut Pacer,
 ) -> Result<(), StoreError> {
     if work.to_hash_bytes < HASH_BYTES_MAX {
-        let job = inner.state().queue.pop_front();
+        let job = inner.state.lock().queue.pop_front();
         if let Some(job) = job {
             start_job(inner, work, job, pacer).await?;
             // Other tasks send the appends. They must not wait for the hashes.
@@ -444,7 +440,7 @@ fn take_answer(
         && first.shard_bytes <= everywhere
         && let Some(first) = work.waiting.pop_front()
     {
-        inner.state().complete = first.shard_bytes;
+        inner.state.lock().complete = first.shard_bytes;
         inner.shared.stats.row_appends.inc();
         inner.shared.stats.row_bytes.add(first.segment_bytes);
         // A caller who does not wait any more does not want to know.
@@ -491,7 +487,7 @@ async fn settle(inner: &Arc<Inner>, work: &mut Work, changes: &mut watch::Receiv
     for (index, answer) in answers {
         answer.map_err(|error| row_error(inner.device(index), &error))?;
     }
-    inner.state().finish = FinishState::Finished;
+    inner.state.lock().finish = FinishState::Finished;
     inner.shared.stats.rows_finished.inc();
     if let Some((_, done)) = work.finish.take() {
         // As above: whoever has gone does not want to know.
@@ -504,7 +500,7 @@ async fn settle(inner: &Arc<Inner>, work: &mut Work, changes: &mut watch::Receiv
 fn fail(inner: &Inner, work: Work, error: &StoreError) {
     tracing::warn!(segment = %inner.segment, %error, "a segment written by rows has failed");
     let queued = {
-        let mut state = inner.state();
+        let mut state = inner.state.lock();
         state.failed = Some(error.clone());
         std::mem::take(&mut state.queue)
     };

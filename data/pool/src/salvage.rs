@@ -9,8 +9,8 @@ use crate::read::BLOCK;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
 use tokio::sync::Semaphore;
+use xsan_env::Mutex;
 use xsan_erasure::Codec;
 use xsan_types::ShardIndex;
 
@@ -79,13 +79,12 @@ impl Salvages {
             hasher.update(&shard.hash).update(&shard.unreadable.len().to_le_bytes()).update(&shard.bytes);
         }
         let case: [u8; 32] = hasher.finalize().into();
-        let failures = || self.failures.lock().unwrap_or_else(PoisonError::into_inner);
-        if failures().contains(&case) {
+        if self.failures.lock().contains(&case) {
             return None;
         }
         let right = salvage(codec, k, shards, except, &Cell::new(WORK_MAX));
         if right.is_none() {
-            let mut failures = failures();
+            let mut failures = self.failures.lock();
             if failures.len() >= FAILURES_MAX {
                 failures.clear();
             }

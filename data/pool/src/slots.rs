@@ -4,9 +4,9 @@
 //! Bound: the callers limit the number of waiting jobs.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::oneshot;
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::DeviceId;
 
 /// Something that serves a limited number of jobs at a time.
@@ -88,10 +88,6 @@ struct State {
 pub(crate) struct Slots(Mutex<State>);
 
 impl Slots {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until a job can run. Jobs with an earlier `rank` go first.
     pub(crate) async fn acquire(self: &Arc<Self>, rank: Moment, demand: Demand) -> Grant {
         let (sender, grant) = oneshot::channel();
@@ -105,7 +101,7 @@ impl Slots {
     /// Changes the state, and starts the jobs that can run then.
     fn update(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
         let started = {
-            let mut state = self.state();
+            let mut state = self.0.lock();
             change(&mut state);
             self.admit(&mut state)
         };
@@ -176,7 +172,7 @@ impl Grant {
     }
 
     fn release(&self, split_off: impl FnOnce(&mut Held) -> Held) {
-        let Held { slots, bytes } = split_off(&mut self.held.lock().unwrap_or_else(PoisonError::into_inner));
+        let Held { slots, bytes } = split_off(&mut self.held.lock());
         self.slots.update(|state| {
             slots.into_iter().for_each(|resource| state.usage.release(resource));
             state.usage.bytes -= bytes;
@@ -258,7 +254,7 @@ mod tests {
         let urgent = urgent.now_or_never().expect("it fits");
         assert!((&mut small).now_or_never().is_none());
         drop((small, urgent, large));
-        let state = slots.state();
+        let state = slots.0.lock();
         assert!(state.usage.bytes == 0 && state.waiting.is_empty());
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::read::Reading;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_types::ShardId;
 
@@ -12,34 +12,20 @@ const SHARDS_MAX: usize = 64;
 /// A blocked read is retried often, and each verification reads a whole shard.
 const VERIFY_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// Shards that are being verified, or were recently.
-#[derive(Clone, Default)]
-pub(crate) struct Suspects(Arc<Mutex<BTreeSet<ShardId>>>);
-
-impl Suspects {
-    fn shards(&self) -> MutexGuard<'_, BTreeSet<ShardId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn admit(&self, shard: ShardId) -> bool {
-        let mut shards = self.shards();
-        shards.len() < SHARDS_MAX && shards.insert(shard)
-    }
-}
-
 /// Has every reachable shard of the segment verified in the background: a wrong result does not show which source was damaged.
 pub(crate) fn verify(reading: &Reading) {
     let shared = &reading.shared;
     for (places, shard) in (0..shared.scheme().width()).filter_map(|index| reading.source(index)) {
-        if !shared.suspects.admit(shard) {
+        let admit = |shards: &mut BTreeSet<ShardId>| shards.len() < SHARDS_MAX && shards.insert(shard);
+        if !admit(&mut shared.suspects.lock()) {
             continue;
         }
         let check = places.ask(move |link| link.node.verify_shard(link.device, shard));
-        let (env, suspects) = (shared.env.clone(), shared.suspects.clone());
+        let (env, suspects) = (shared.env.clone(), Arc::clone(&shared.suspects));
         drop(shared.env.spawn("suspect shard", async move {
             drop(check.await);
             env.sleep(VERIFY_AGAIN_AFTER).await;
-            suspects.shards().remove(&shard);
+            suspects.lock().remove(&shard);
         }));
     }
 }

@@ -18,10 +18,10 @@ use reads::Reads;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::metrics::labelled;
-use xsan_env::{Buf, Counter, Env, Moment, Registry};
+use xsan_env::{Buf, Counter, Env, Moment, Mutex, Registry};
 use xsan_objects::{Objects, StoreError};
 use xsan_pool::{Answer, Bucket};
 use xsan_types::{ClusterId, SEGMENT_BYTES_MAX, SegmentName, VolumeId};
@@ -179,10 +179,6 @@ pub async fn has_mark(objects: &dyn Objects, cluster: ClusterId) -> Result<(), S
 }
 
 impl Inner {
-    fn missing(&self) -> MutexGuard<'_, Missing> {
-        self.missing.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn check_mark(&self) -> Result<(), String> {
         in_time(&self.env, has_mark(&*self.objects, self.cluster)).await
     }
@@ -192,7 +188,7 @@ impl Inner {
         let name = names::of_segment(self.cluster, segment);
         let found = self.objects.get(name, Some(range), SEGMENT_BYTES_MAX).await.map_err(words)?;
         let Some(bytes) = found else { return self.check_mark().await.map(|()| None) };
-        self.missing().found(segment);
+        self.missing.lock().found(segment);
         self.counters.get_bytes.add(bytes.len() as u64);
         Ok(Some(bytes))
     }
@@ -249,7 +245,7 @@ impl Bucket for Tier {
     }
 
     fn confirm_missing(&self, segment: SegmentName) -> Result<(), String> {
-        if self.0.missing().denied(segment, self.0.env.now()) {
+        if self.0.missing.lock().denied(segment, self.0.env.now()) {
             return Ok(());
         }
         let (name, seconds) = (names::of_segment(self.0.cluster, segment), LOST_AFTER.as_secs());

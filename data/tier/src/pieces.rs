@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 use xsan_types::SegmentName;
 
 /// What is read at once.
@@ -30,15 +30,11 @@ struct Kept {
     reads: u64,
 }
 
-fn lock(kept: &Mutex<Kept>) -> MutexGuard<'_, Kept> {
-    kept.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 async fn drop_when_unused(env: Env, kept_for: Duration, kept: Arc<Mutex<Kept>>) {
     let mut reads = 1;
     loop {
         env.sleep(kept_for).await;
-        let mut kept = lock(&kept);
+        let mut kept = kept.lock();
         if std::mem::replace(&mut reads, kept.reads) == kept.reads {
             *kept = Kept::default();
             return;
@@ -52,7 +48,7 @@ impl Pieces {
     }
 
     fn cell(&self, key: (SegmentName, u64)) -> Cell {
-        let Kept { pieces, reads } = &mut *lock(&self.kept);
+        let Kept { pieces, reads } = &mut *self.kept.lock();
         *reads += 1;
         if *reads == 1 {
             let task = drop_when_unused(self.env.clone(), self.kept_for, Arc::clone(&self.kept));
@@ -84,7 +80,7 @@ impl Pieces {
     }
 
     pub(crate) fn forget(&self, segment: SegmentName) {
-        lock(&self.kept).pieces.retain(|((known, _), _)| *known != segment);
+        self.kept.lock().pieces.retain(|((known, _), _)| *known != segment);
     }
 }
 

@@ -1,9 +1,9 @@
 //! Whether reads from the bucket succeed. Only requests to the bucket count: a read from the cache says nothing about it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::mem::DropGuard;
 use std::time::Duration;
-use xsan_env::{Env, Moment};
+use xsan_env::{Env, Moment, Mutex};
 
 /// Waiting reads are reported after this time without any response.
 const REPORTED_AFTER: Duration = Duration::from_secs(10);
@@ -21,32 +21,20 @@ struct State {
     failure: Option<(Moment, String)>,
 }
 
-/// Removes a read from the pending ones, also when it is cancelled.
-struct Pending<'a>(&'a Reads, u64);
-
-impl Drop for Pending<'_> {
-    fn drop(&mut self) {
-        self.0.state().pending.remove(&self.1);
-    }
-}
-
 impl Reads {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) async fn track<T>(&self, env: &Env, read: impl Future<Output = Result<T, String>>) -> Result<T, String> {
         let started_at = env.now();
         let pending = {
-            let mut state = self.state();
+            let mut state = self.0.lock();
             let number = state.started;
             state.started += 1;
             state.pending.insert(number, started_at);
-            Pending(self, number)
+            // Also when the read is cancelled.
+            DropGuard::new(number, |number| _ = self.0.lock().pending.remove(&number))
         };
         let result = read.await;
         drop(pending);
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let since = state.failure.take().map_or(started_at, |(since, _)| since);
         match &result {
             Ok(_) => state.succeeded_at = env.now(),
@@ -56,7 +44,7 @@ impl Reads {
     }
 
     pub(crate) fn trouble(&self, now: Moment) -> Option<(Moment, String)> {
-        let state = self.state();
+        let state = self.0.lock();
         state.failure.clone().or_else(|| {
             let since = state.succeeded_at.max(*state.pending.values().next()?);
             (now.since(since) >= REPORTED_AFTER).then(|| (since, crate::no_response(now.since(since))))

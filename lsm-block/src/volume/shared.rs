@@ -19,6 +19,7 @@ use crate::segment::tags::tag_page_bytes;
 use crate::store::{Registers, SegmentStore, StoreError};
 use futures::task::AtomicWaker;
 use std::collections::{BTreeSet, VecDeque};
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -289,20 +290,6 @@ struct WaitingReads {
     lacking_shards: usize,
     since: Moment,
     reason: String,
-}
-
-/// Held by a read while it waits.
-pub(super) struct ReadWaits {
-    shared: Arc<Shared>,
-    lacks_shards: bool,
-}
-
-impl Drop for ReadWaits {
-    fn drop(&mut self) {
-        let mut waiting = self.shared.waiting_reads.lock().expect("waiting reads lock");
-        waiting.count -= 1;
-        waiting.lacking_shards -= usize::from(self.lacks_shards);
-    }
 }
 
 /// Requests on their way to the owner task.
@@ -639,14 +626,18 @@ impl Shared {
     }
 
     /// A read cannot be answered for now: the status says so until the result is dropped.
-    pub(super) fn read_waits(self: &Arc<Self>, why: impl std::fmt::Display, lacks_shards: bool) -> ReadWaits {
+    pub(super) fn read_waits(&self, why: &dyn std::fmt::Display, lacks_shards: bool) -> impl Sized + use<'_> {
         let mut waiting = self.waiting_reads.lock().expect("waiting reads lock");
         if waiting.count == 0 {
             (waiting.since, waiting.reason) = (self.env.now(), why.to_string());
         }
         waiting.count += 1;
         waiting.lacking_shards += usize::from(lacks_shards);
-        ReadWaits { shared: Arc::clone(self), lacks_shards }
+        DropGuard::new(&self.waiting_reads, move |reads| {
+            let mut waiting = reads.lock().expect("waiting reads lock");
+            waiting.count -= 1;
+            waiting.lacking_shards -= usize::from(lacks_shards);
+        })
     }
 
     /// Whether it is time to log that seals wait: the first time, then once a minute.

@@ -46,7 +46,7 @@ pub(super) async fn complete(
         Some(data) => data,
         None => {
             let _waits =
-                shared.read_waits("the volume's source does not deliver the data that is not copied yet", false);
+                shared.read_waits(&"the volume's source does not deliver the data that is not copied yet", false);
             reading.await
         }
     };

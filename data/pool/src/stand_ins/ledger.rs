@@ -6,8 +6,7 @@ use super::layout::Layout;
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::{SegmentName, ShardIndex};
 
 /// More than a checkpoint names before it seals them.
@@ -27,11 +26,11 @@ pub(crate) struct Entry {
 /// The segments of one volume.
 #[derive(Default)]
 pub(crate) struct Ledger {
-    entries: Mutex<Entries>,
+    pub(crate) entries: Mutex<Entries>,
     has_writes: AtomicBool,
 }
 
-/// See [`Ledger::lock`].
+/// The part of a [`Ledger`] that is locked.
 #[derive(Default)]
 pub(crate) struct Entries {
     by_segment: BTreeMap<SegmentName, Entry>,
@@ -54,7 +53,7 @@ impl Ledger {
     }
 
     pub(crate) fn note_index_segment(&self, number: u64) {
-        let numbers = &mut self.lock().index_numbers;
+        let numbers = &mut self.entries.lock().index_numbers;
         numbers.insert(number);
         if numbers.len() > INDEX_NUMBERS_MAX {
             numbers.pop_first();
@@ -62,22 +61,18 @@ impl Ledger {
     }
 
     pub(crate) fn note_begun(&self, number: u64, is_waived: bool) {
-        let first = &mut self.lock().waived_from;
+        let first = &mut self.entries.lock().waived_from;
         *first = is_waived.then(|| first.unwrap_or(number));
     }
 
     /// Whether a segment was begun under the present waiver. An earlier one has data that was acknowledged with its redundancy.
     pub(crate) fn is_waived(&self, segment: SegmentName) -> bool {
-        self.lock().waived_from.is_some_and(|first| segment.number >= first)
+        self.entries.lock().waived_from.is_some_and(|first| segment.number >= first)
     }
 
     /// Whether the volume cannot be opened without a new segment: it is of the index, or is sealed before any write, by a takeover.
     pub(crate) fn is_essential(&self, segment: SegmentName) -> bool {
-        !self.has_writes.load(Ordering::Relaxed) || self.lock().index_numbers.contains(&segment.number)
-    }
-
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        !self.has_writes.load(Ordering::Relaxed) || self.entries.lock().index_numbers.contains(&segment.number)
     }
 }
 

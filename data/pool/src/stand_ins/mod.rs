@@ -66,7 +66,7 @@ enum Space {
 
 /// Whether new data may go without stand-ins. The witness never has space for all of them.
 pub(crate) fn are_waived(shared: &Shared, view: &View) -> bool {
-    view.stand_ins == StandIns::IfSpace && (view.relies_on_witness || *shared.full.waiver() == Some(true))
+    view.stand_ins == StandIns::IfSpace && (view.relies_on_witness || *shared.full.waiver.lock() == Some(true))
 }
 
 /// The part of a [`Need`] that describes copies with stand-ins. `online`: how many positions respond, for each group that takes new
@@ -284,7 +284,7 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     let bytes = if waits || is_too_weak { 0 } else { bytes };
     let entry = Entry { layout: placing.layout, bytes, is_unprotected: lacks_space && !waits, tried: None };
     let previous = {
-        let mut entries = ledger.lock();
+        let mut entries = ledger.entries.lock();
         if claim == Claim::Insisting {
             entries.is_waiting = waits;
         }
@@ -314,16 +314,17 @@ pub(crate) async fn after_fill(
     let view = shared.view();
     let filled: Vec<ShardIndex> = asked.iter().copied().filter(|hole| !left.contains(hole)).collect();
     if !filled.is_empty() {
-        let filled = ledger.lock().note_filled(segment, filled);
+        let filled = ledger.entries.lock().note_filled(segment, filled);
         free(shared, segment, &filled);
     }
     // An online position is about to get its shard.
     let is_offline = |hole: &ShardIndex| view.up_position(segment.pg, hole.0.into()).is_none();
     let wanted: Vec<ShardIndex> = left.iter().copied().filter(is_offline).collect();
     let Some(stripe) = shared.stripe(segment_bytes).ok().filter(|_| !wanted.is_empty()) else { return };
-    let known = ledger.lock().get(segment).cloned();
+    let known = ledger.entries.lock().get(segment).cloned();
     // All segments need the same device then, so one refusal applies to all. There may be a week's worth of them.
-    let refused = ledger.lock().witness_refused.filter(|_| known.as_ref().is_some_and(|entry| entry.is_unprotected));
+    let refused =
+        ledger.entries.lock().witness_refused.filter(|_| known.as_ref().is_some_and(|entry| entry.is_unprotected));
     if known
         .as_ref()
         .and_then(|entry| entry.tried)
@@ -343,7 +344,7 @@ pub(crate) async fn after_fill(
     }
     placing.layout.stand_ins = lookup::find(shared, segment).await.stand_ins;
     // They are never taken back, so a host that has not heard from the leader must not fill the devices with them.
-    let is_known = view.stand_ins == StandIns::Required || shared.full.waiver().is_some();
+    let is_known = view.stand_ins == StandIns::Required || shared.full.waiver.lock().is_some();
     let space = match are_waived(shared, &view) {
         true => Space::Waived,
         false if is_known => Space::Free,
@@ -363,7 +364,7 @@ pub(crate) async fn after_fill(
         is_unprotected,
         tried: lacks_any.then(|| shared.env.now()),
     };
-    let mut entries = ledger.lock();
+    let mut entries = ledger.entries.lock();
     entries.witness_refused = (is_unprotected && view.relies_on_witness).then(|| shared.env.now());
     // Otherwise it was deleted meanwhile. Reconcile finds what was written after that.
     if !was_known || entries.get(segment).is_some() {
@@ -373,7 +374,7 @@ pub(crate) async fn after_fill(
 
 /// See `SegmentStore::redundancy`.
 pub(crate) fn survives(shared: &Shared, ledger: &Ledger, segment: SegmentName) -> usize {
-    let known = ledger.lock().get(segment).map(|entry| entry.layout.clone());
+    let known = ledger.entries.lock().get(segment).map(|entry| entry.layout.clone());
     let layout = known.unwrap_or(Layout { pg: segment.pg, holes: Vec::new(), stand_ins: BTreeSet::new() });
     layout.survives(&shared.view(), shared.scheme()).unwrap_or(0)
 }
@@ -383,12 +384,12 @@ pub(crate) fn bytes(ledger: &Ledger, width: impl Fn(PgId) -> usize) -> u64 {
     let share = |(layout, bytes): (&Layout, u64)| {
         bytes * layout.stand_ins.len() as u64 / width(layout.pg).saturating_sub(layout.holes.len()).max(1) as u64
     };
-    ledger.lock().sizes().map(share).sum()
+    ledger.entries.lock().sizes().map(share).sum()
 }
 
 /// Whether a volume has any stand-in that it knows of.
 pub(crate) fn are_known(ledger: &Ledger) -> bool {
-    ledger.lock().layouts().any(|layout| !layout.stand_ins.is_empty())
+    ledger.entries.lock().layouts().any(|layout| !layout.stand_ins.is_empty())
 }
 
 /// Takes over what reconcile has found.
@@ -399,14 +400,14 @@ pub(crate) fn note_found(
     stand_ins: Vec<StandIn>,
 ) {
     let layout = Layout { pg: segment.pg, holes, stand_ins: stand_ins.into_iter().collect() };
-    let mut entries = ledger.lock();
+    let mut entries = ledger.entries.lock();
     let is_unprotected = entries.get(segment).is_some_and(|entry| entry.is_unprotected);
     entries.replace(segment, Entry { layout, bytes, is_unprotected, tried: None });
 }
 
 /// Forgets segments whose shards are being freed, and returns the names of their stand-ins.
 pub(crate) fn forget(ledger: &Ledger, segments: &[SegmentName]) -> Vec<SegmentName> {
-    let mut entries = ledger.lock();
+    let mut entries = ledger.entries.lock();
     let mut names = Vec::new();
     for &segment in segments {
         let holes = entries.remove(segment).into_iter().flat_map(|entry| entry.layout.holes);
@@ -417,7 +418,7 @@ pub(crate) fn forget(ledger: &Ledger, segments: &[SegmentName]) -> Vec<SegmentNa
 
 /// Sums up a ledger. `pool_of` gives the pool of any of its segments.
 pub(crate) fn protection(ledger: &Ledger, pool_of: impl Fn(PgId) -> Arc<Shared>) -> Protection {
-    let entries = ledger.lock();
+    let entries = ledger.entries.lock();
     let survives = |layout: &Layout| {
         let pool = pool_of(layout.pg);
         layout.survives(&pool.view(), pool.scheme())
@@ -435,5 +436,5 @@ pub(crate) fn single_copy_bytes(ledger: &Ledger, pool_of: impl Fn(PgId) -> Arc<S
         let pool = pool_of(layout.pg);
         layout.survives(&pool.view(), pool.scheme()) == Some(0)
     };
-    ledger.lock().sizes().filter(|(layout, _)| is_exposed(layout)).map(|(_, bytes)| bytes).sum()
+    ledger.entries.lock().sizes().filter(|(layout, _)| is_exposed(layout)).map(|(_, bytes)| bytes).sum()
 }

@@ -4,7 +4,7 @@
 
 use super::{Run, spans};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use xsan_env::Mutex;
 use xsan_types::BlockRange;
 use xsan_types::random::mix;
 
@@ -43,14 +43,10 @@ impl Regions {
 pub struct Fragments(Mutex<Regions>);
 
 impl Fragments {
-    fn regions(&self) -> MutexGuard<'_, Regions> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes a fragmented read. It counts for the regions whose first block it includes, so once per pass. Returns whether the
     /// first region has become due.
     pub(super) fn note(&self, range: BlockRange) -> bool {
-        let mut regions = self.regions();
+        let mut regions = self.0.lock();
         let had_none = regions.due.is_empty();
         for region in range.start.0.div_ceil(REGION_BLOCKS)..range.end().0.div_ceil(REGION_BLOCKS) {
             let (group, bit) = (region / 64, 1 << (region % 64));
@@ -69,16 +65,16 @@ impl Fragments {
     }
 
     pub fn are_due(&self) -> bool {
-        !self.regions().due.is_empty()
+        !self.0.lock().due.is_empty()
     }
 
     pub fn forget_due(&self) {
-        self.regions().due.clear();
+        self.0.lock().due.clear();
     }
 
     /// Removes the first regions that are due, and returns their numbers.
     pub fn take(&self, count: usize) -> Vec<u64> {
-        let (mut regions, mut taken) = (self.regions(), Vec::new());
+        let (mut regions, mut taken) = (self.0.lock(), Vec::new());
         while taken.len() < count
             && let Some(mut group) = regions.due.first_entry()
         {

@@ -402,7 +402,7 @@ pub(super) async fn confirm(shared: &Arc<Shared>) -> Result<(), VolumeError> {
             return Ok(());
         }
         if needs_set && shared.env.timeout(RETRY_AFTER, sets.changed()).await.is_none() {
-            waiting.get_or_insert_with(|| shared.read_waits("a host of its journal does not answer", false));
+            waiting.get_or_insert_with(|| shared.read_waits(&"a host of its journal does not answer", false));
         }
     }
 }

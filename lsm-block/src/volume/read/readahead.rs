@@ -11,11 +11,12 @@ use crate::volume::shared::{Shared, count};
 use futures::FutureExt;
 use futures::future::{Shared as SharedFuture, join_all};
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
+use xsan_env::{Buf, Mutex};
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, SegmentName};
 
 /// Guests that ask for more at a time need nobody to read ahead for them: so many reads, or one of so many blocks.
@@ -68,28 +69,16 @@ impl Found {
     }
 }
 
-/// Held while a guest reads.
-pub struct UnderWay<'a>(&'a AtomicUsize);
-
-impl Drop for UnderWay<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl Readahead {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn begin(&self) -> UnderWay<'_> {
+    /// Counts a guest's read until the result is dropped.
+    pub fn begin(&self) -> impl Sized {
         self.under_way.fetch_add(1, Ordering::Relaxed);
-        UnderWay(&self.under_way)
+        DropGuard::new(&self.under_way, |reads| _ = reads.fetch_sub(1, Ordering::Relaxed))
     }
 
     /// Blocks of a segment, if they were read ahead. A chunk goes when all of it was asked for.
     fn find(&self, segment: SegmentName, position: u32, crcs: &[Crc32c]) -> Option<Found> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let (&(_, first), chunk) = state.chunks.range_mut((segment, 0)..=(segment, position)).next_back()?;
         let from = (position - first) as usize;
         let bytes = (chunk.crcs.get(from..from + crcs.len())? == crcs).then(|| chunk.bytes.clone())?;
@@ -102,7 +91,7 @@ impl Readahead {
     }
 
     fn forget(&self, chunks: &[(SegmentName, u32)]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         chunks.iter().for_each(|chunk| drop(state.chunks.remove(chunk)));
     }
 }
@@ -118,7 +107,7 @@ pub fn find(shared: &Shared, segment: SegmentName, position: u32, crcs: &[Crc32c
 pub fn follow(shared: &Arc<Shared>, range: BlockRange) {
     let is_enough = shared.readahead.under_way.load(Ordering::Relaxed) > UNDER_WAY_MAX || range.count > READ_BLOCKS_MAX;
     let wanted = {
-        let streams = &mut shared.readahead.lock().streams;
+        let streams = &mut shared.readahead.state.lock().streams;
         streams.follow(range);
         if is_enough || !shared.memory.is_plenty() {
             return;
@@ -166,6 +155,7 @@ async fn fetch(shared: &Arc<Shared>, range: BlockRange) -> Vec<(SegmentName, u32
         coming.push(bytes.clone());
         shared
             .readahead
+            .state
             .lock()
             .chunks
             .insert((segment, position), Chunk { left: crcs.len(), crcs, bytes, _held: held });

@@ -5,10 +5,10 @@ use crate::store::{Holes, Registers, StoreError, StoreResult};
 use crate::volume::VolumeConfig;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use xsan_env::{Buf, Env};
+use xsan_env::{Buf, Env, Mutex};
 use xsan_types::{Generation, VolumeId, VolumeState};
 
 /// How long the register may take to confirm the owner.
@@ -58,10 +58,6 @@ impl Losses {
         Self { owner: Some(Owner { env, registers, volume: config.id, generation }), ..Self::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Loss>> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a segment that could not be read counts as lost. A newer owner frees what it has replaced, so the register must
     /// confirm this owner after the failure, as in P10.
     pub async fn is_confirmed(&self, number: u64) -> bool {
@@ -85,21 +81,21 @@ impl Losses {
 
     /// In order. Some may have been freed since.
     pub fn numbers(&self) -> Vec<u64> {
-        self.lock().keys().copied().collect()
+        self.list.lock().keys().copied().collect()
     }
 
     pub fn has(&self, number: u64) -> bool {
-        self.lock().contains_key(&number)
+        self.list.lock().contains_key(&number)
     }
 
     /// What a segment misses cannot be computed. Answers whether that is news.
     pub fn lacks_shards(&self, number: u64) -> bool {
-        self.lock().insert(number, Loss::Shards).is_none()
+        self.list.lock().insert(number, Loss::Shards).is_none()
     }
 
     /// A segment was repaired, its shards were found, or it needs none any more.
     pub fn has_shards(&self, number: u64) {
-        let mut losses = self.lock();
+        let mut losses = self.list.lock();
         if losses.get(&number) == Some(&Loss::Shards) {
             losses.remove(&number);
         }
@@ -107,7 +103,7 @@ impl Losses {
 
     /// The footer of a cold segment cannot be read.
     pub fn lacks_footer(&self, number: u64) {
-        self.lock().entry(number).or_insert(Loss::Blocks(Vec::new()));
+        self.list.lock().entry(number).or_insert(Loss::Blocks(Vec::new()));
         self.cold_changes.send_replace(());
     }
 
@@ -117,7 +113,7 @@ impl Losses {
             Loss::Blocks(blocks) => Some((*number, hull(blocks))),
             Loss::Shards => None,
         };
-        self.lock().iter().filter_map(blocks).collect()
+        self.list.lock().iter().filter_map(blocks).collect()
     }
 
     pub fn cold_changes(&self) -> watch::Receiver<()> {
@@ -126,11 +122,11 @@ impl Losses {
 
     pub fn set_cold(&self, number: u64, blocks: Option<Range<u32>>) {
         let Some(blocks) = blocks else {
-            self.lock().remove(&number);
+            self.list.lock().remove(&number);
             return;
         };
         // What this list has reported comes back from the metadata as one range, which is less exact.
-        let is_known = matches!(self.lock().get(&number), Some(Loss::Blocks(failed)) if hull(failed) == blocks);
+        let is_known = matches!(self.list.lock().get(&number), Some(Loss::Blocks(failed)) if hull(failed) == blocks);
         if !is_known {
             self.add_blocks(number, blocks);
         }
@@ -138,7 +134,7 @@ impl Losses {
 
     /// A failure says nothing of the blocks that have failed before, so they stay.
     fn add_blocks(&self, number: u64, blocks: Range<u32>) {
-        let mut losses = self.lock();
+        let mut losses = self.list.lock();
         let mut failed = match losses.get(&number) {
             Some(Loss::Blocks(failed)) => without(failed, &blocks),
             _ => Vec::new(),
@@ -166,7 +162,7 @@ impl Losses {
 
     /// Good blocks say nothing of their neighbours.
     fn were_read(&self, number: u64, read: &Range<u32>) {
-        let mut losses = self.lock();
+        let mut losses = self.list.lock();
         let Some(Loss::Blocks(failed)) = losses.get_mut(&number) else { return };
         *failed = without(failed, read);
         if failed.is_empty() {
