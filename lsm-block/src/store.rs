@@ -331,7 +331,8 @@ impl Revisions {
 
 /// Members, segments and rows, as a volume sees them. Its new data goes to one pool; what it has in others is found by its name.
 ///
-/// Calls start at once and in order; each future may be dropped without harm.
+/// Calls start at once and in order; each future may be dropped without harm. The default methods describe a store without device
+/// classes, stand-ins or a witness.
 pub trait SegmentStore: Send + Sync + 'static {
     /// The pool of new segments. It may change at any time; [`SegmentStore::changes`] tells.
     fn home(&self) -> Home;
@@ -392,22 +393,16 @@ pub trait SegmentStore: Send + Sync + 'static {
         manifest: Vec<SealedSegment>,
     ) -> StoreResult<NewMember>;
 
-    /// See `NodeApi::append`: answers the contiguous length. What is appended was taken on by its owner, so it finds room in the reserve
-    /// when there is none for new data.
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64>;
-
-    /// The same, possibly followed by a flush: see `NodeApi::append_with`.
-    fn append_with(
+    /// See `NodeApi::append_with`. What is appended was taken on by its owner, so it finds room in the reserve when there is none for
+    /// new data.
+    fn append(
         &self,
         member: MemberRef,
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        _flush: bool,
-    ) -> StoreResult<Appended> {
-        let length = self.append(member, segment, offset, data);
-        Box::pin(async move { length.await.map(Appended::unflushed) })
-    }
+        flush: bool,
+    ) -> StoreResult<Appended>;
 
     /// See `NodeApi::flush`.
     fn flush(&self, request: FlushRequest) -> StoreResult<()>;
@@ -433,7 +428,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn sealed(&self, member: MemberRef, segment: SealedSegment) -> StoreResult<()>;
 
     /// See `NodeApi::trim_manifest`.
-    fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()>;
+    fn trim_manifest(&self, member: MemberRef, border: u64) -> StoreResult<()>;
 
     /// Tells all nodes of a registered change so that they free what no longer counts; best effort.
     fn registered(&self, view: RegisterView) -> StoreResult<()>;
@@ -451,9 +446,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// `NoSpace` as well.
-    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _of: CopyOf) -> StoreResult<Holes> {
-        self.seal(segment, body)
-    }
+    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, of: CopyOf) -> StoreResult<Holes>;
 
     /// Reads and verifies; degraded when shards are missing, repaired in place when wrong.
     fn read(&self, read: SegmentRead) -> StoreResult<Buf>;
@@ -471,14 +464,10 @@ pub trait SegmentStore: Send + Sync + 'static {
     }
 
     /// What becomes of segments that nobody touches.
-    fn cooling(&self) -> Cooling {
-        Cooling::Never
-    }
+    fn cooling(&self) -> Cooling;
 
     /// Counts up whenever that is set anew.
-    fn coolings(&self) -> tokio::sync::watch::Receiver<u64> {
-        tokio::sync::watch::channel(0).1
-    }
+    fn coolings(&self) -> tokio::sync::watch::Receiver<u64>;
 
     /// Stores a whole segment in the pool's bucket, reads it back and compares.
     fn store_cold(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()>;
@@ -504,14 +493,10 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn is_avoided(&self, device: DeviceId) -> bool;
 
     /// Whether the host of a device is about to stop. It still takes shards, but [`Self::plan_set`] leaves it out if it can.
-    fn is_departing(&self, _device: DeviceId) -> bool {
-        false
-    }
+    fn is_departing(&self, device: DeviceId) -> bool;
 
     /// Whether the node of a device responds now. The map still shows a failed node as online for some seconds.
-    fn responds(&self, _device: DeviceId) -> BoxFuture<'static, bool> {
-        Box::pin(std::future::ready(true))
-    }
+    fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool>;
 
     /// The devices that may have failed together with this one: those of its failure domain, unless that is the owner's.
     fn siblings(&self, _device: DeviceId) -> Vec<DeviceId> {
@@ -520,9 +505,7 @@ pub trait SegmentStore: Send + Sync + 'static {
 
     /// The sector size that a device last reported, if any. It can grow while the device is a journal member
     /// (docs/design/writes.md#physical-sectors).
-    fn sector(&self, _device: DeviceId) -> Option<u32> {
-        None
-    }
+    fn sector(&self, device: DeviceId) -> Option<u32>;
 
     /// Whether new data has no place. What is written all the same uses up the reserve (docs/design/space.md#the-device-reserve).
     fn is_full(&self) -> bool;
@@ -564,12 +547,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes>;
 
     /// Reports which positions a listed segment misses, and the stand-ins that devices hold for them (docs/design/writes.md#stand-ins).
-    fn note_holes(&self, _segment: SegmentName, _holes: Holes, _stand_ins: Vec<StandIn>) {}
-
-    /// As [`Self::note_holes`], for a store that also counts the size of such segments.
-    fn note_degraded(&self, segment: SealedSegment, holes: Holes, stand_ins: Vec<StandIn>) {
-        self.note_holes(segment.name, holes, stand_ins);
-    }
+    fn note_holes(&self, _segment: SealedSegment, _holes: Holes, _stand_ins: Vec<StandIn>) {}
 
     /// Whether the cluster has a witness.
     fn has_witness(&self) -> bool {
@@ -616,14 +594,8 @@ pub trait SegmentStore: Send + Sync + 'static {
 /// A segment that is written band by band straight to its k+m extents (P9).
 pub trait RowWriter: Send + Sync + 'static {
     /// Writes the band that follows the last one; `data` concatenated is its blocks. Complete when all k+m positions have
-    /// it. Calls may overlap.
-    fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()>;
-
-    /// The same, possibly followed by a flush. Answers whether all positions have flushed this band and the earlier ones.
-    fn append_with(&self, band: Band, data: Vec<Buf>, _flush: bool) -> StoreResult<bool> {
-        let append = self.append(band, data);
-        Box::pin(async move { append.await.map(|()| false) })
-    }
+    /// it. Calls may overlap. Answers whether all positions have flushed this band and the earlier ones, which `flush` asks for.
+    fn append(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool>;
 
     /// Devices, incarnations and contiguous lengths to name in a FLUSH: everything whose append has completed.
     fn flush_requests(&self) -> Vec<FlushRequest>;
@@ -649,9 +621,7 @@ pub trait Registers: Send + Sync + 'static {
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>>;
 
     /// A checkpoint that is or was registered, as far as this host knows without asking others.
-    fn last_known_checkpoint(&self, _volume: VolumeId) -> Option<CheckpointRef> {
-        None
-    }
+    fn last_known_checkpoint(&self, volume: VolumeId) -> Option<CheckpointRef>;
 
     /// A conditional change by a writer who knows `generation` and `version` (ignored by `Take` and `Retire`). `NoAnswer`: repeat it with the
     /// same token until there is an answer; until then neither outcome may be relied on.
@@ -664,11 +634,8 @@ pub trait Registers: Send + Sync + 'static {
         change: RegisterChange,
     ) -> BoxFuture<'static, Result<Register, RegisterError>>;
 
-    /// Records that a volume may lack writes although its reads succeed (P10). `NoAnswer`: repeat it. `Invalid`: these registers cannot
-    /// store the mark.
-    fn mark_suspect(&self, _volume: VolumeId, _reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
-        Box::pin(async { Err(RegisterError::Invalid) })
-    }
+    /// Records that a volume may lack writes although its reads succeed (P10). `NoAnswer`: repeat it.
+    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>>;
 
     /// What is known of the power loss after which these members of a volume's journal set have restarted (P10).
     fn outage(&self, _volume: VolumeId, _members: Vec<xsan_types::SetMember>) -> BoxFuture<'static, Outage> {
@@ -676,9 +643,7 @@ pub trait Registers: Send + Sync + 'static {
     }
 
     /// The blocks that are unfetched in a volume that has no checkpoint yet (P14); 0 if it has no source.
-    fn source_blocks(&self, _volume: VolumeId) -> u64 {
-        0
-    }
+    fn source_blocks(&self, volume: VolumeId) -> u64;
 
     /// The keys of encrypted volumes. See [`VolumeConfig::with_keys`](crate::VolumeConfig::with_keys).
     fn keys(&self) -> Option<Arc<dyn Keys>> {

@@ -152,7 +152,6 @@ impl SegmentStore for HomeStore {
         fn plan_move(segments: &[(PgId, u64)], count_max: usize) -> Option<Move>;
         fn create_member(device: DeviceId, volume: VolumeId, set: SetId, manifest: Vec<SealedSegment>)
             -> StoreResult<NewMember>;
-        fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64>;
         fn flush(request: FlushRequest) -> StoreResult<()>;
         fn confirm(member: MemberRef) -> StoreResult<()>;
         fn close(device: DeviceId, volume: VolumeId, generation: Generation) -> StoreResult<Vec<ClosedMember>>;
@@ -160,7 +159,7 @@ impl SegmentStore for HomeStore {
             device: DeviceId, volume: VolumeId, set: SetId, segment: SegmentName, offset: u64, length: u32
         ) -> StoreResult<Buf>;
         fn sealed(member: MemberRef, segment: SealedSegment) -> StoreResult<()>;
-        fn trim_manifest(member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()>;
+        fn trim_manifest(member: MemberRef, border: u64) -> StoreResult<()>;
         fn registered(view: RegisterView) -> StoreResult<()>;
         fn coolings() -> watch::Receiver<u64>;
         fn cooling() -> Cooling;
@@ -206,7 +205,7 @@ impl SegmentStore for HomeStore {
         Home { change: known.change, ..pool.home() }
     }
 
-    fn append_with(
+    fn append(
         &self,
         member: MemberRef,
         segment: SegmentName,
@@ -215,7 +214,7 @@ impl SegmentStore for HomeStore {
         flush: bool,
     ) -> StoreResult<Appended> {
         self.ledger.note_write();
-        self.at_home().append_with(member, segment, offset, data, flush)
+        self.at_home().append(member, segment, offset, data, flush)
     }
 
     fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId {
@@ -295,11 +294,7 @@ impl SegmentStore for HomeStore {
         all.min_by_key(|revisions| revisions.as_ref().map(|it| it.number))?
     }
 
-    fn note_holes(&self, segment: SegmentName, holes: Holes, stand_ins: Vec<StandIn>) {
-        stand_ins::note_found(&self.ledger, (segment, 0), holes.0, stand_ins);
-    }
-
-    fn note_degraded(&self, segment: SealedSegment, holes: Holes, stand_ins: Vec<StandIn>) {
+    fn note_holes(&self, segment: SealedSegment, holes: Holes, stand_ins: Vec<StandIn>) {
         stand_ins::note_found(&self.ledger, (segment.name, segment.bytes), holes.0, stand_ins);
     }
 }

@@ -471,12 +471,7 @@ impl SegmentStore for Pool {
         members::call(&self.shared.view(), device, |link| link.node.create_member(request), member)
     }
 
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
-        let append = self.append_with(member, segment, offset, data, false);
-        Box::pin(async move { Ok(append.await?.length) })
-    }
-
-    fn append_with(
+    fn append(
         &self,
         member: MemberRef,
         segment: SegmentName,
@@ -515,11 +510,11 @@ impl SegmentStore for Pool {
         members::call(&self.shared.view(), member.device, |link| link.node.sealed(member, segment), identity)
     }
 
-    fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()> {
+    fn trim_manifest(&self, member: MemberRef, border: u64) -> StoreResult<()> {
         members::call(
             &self.shared.view(),
             member.device,
-            |link| link.node.trim_manifest(member, border, undecided),
+            |link| link.node.trim_manifest(member, border, Vec::new()),
             identity,
         )
     }

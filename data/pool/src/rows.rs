@@ -153,12 +153,7 @@ impl Work {
 }
 
 impl RowWriter for Rows {
-    fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()> {
-        let append = self.append_with(band, data, false);
-        Box::pin(async move { append.await.map(drop) })
-    }
-
-    fn append_with(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool> {
+    fn append(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool> {
         let inner = &self.0;
         let bytes: u64 = data.iter().map(|piece| piece.len() as u64).sum();
         let (done, answer) = oneshot::channel();

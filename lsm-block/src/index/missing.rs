@@ -6,7 +6,7 @@ use std::ops::Bound;
 use xsan_types::{PgId, ShardIndex};
 
 /// Positions as bits.
-pub(super) fn mask_of(holes: &[ShardIndex]) -> u64 {
+pub(crate) fn mask_of(holes: &[ShardIndex]) -> u64 {
     holes.iter().filter(|hole| hole.0 < 64).fold(0, |mask, hole| mask | 1 << hole.0)
 }
 

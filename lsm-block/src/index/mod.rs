@@ -7,7 +7,7 @@
 //! What the owner promises, and the index relies on:
 //! - At [`Index::freeze`] everything with a version up to the newest applied one has been applied. So a later change with
 //!   such a version is a copy of known bytes (re-sealed, cleaned); it counts only while that version is still current.
-//! - Segments of frozen changes are sealed ([`Index::segment_sealed`]) before [`Index::build_checkpoint`].
+//! - Segments of frozen changes are sealed ([`Index::list_segment`]) before [`Index::build_checkpoint`].
 //! - A segment below the border holds nothing that was first applied after the freeze. (Checked; replay would miss it.)
 //!
 //! Reading order: [`entry`], [`delta`], [`pins`], [`origins`], [`segments`], [`mod@format`], [`pages`], [`lookup`], [`overlay`],
@@ -64,7 +64,7 @@ pub use format::{PAGE_MAGIC, ROOT_MAGIC};
 pub use garbage::PassLimits;
 pub(crate) use garbage::{Cleanable, LIVE_PART_MAX};
 pub(crate) use ledger::Sample;
-pub(crate) use missing::GroupHoles;
+pub(crate) use missing::{GroupHoles, mask_of};
 pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
 pub(crate) use packed::Packed;
 pub(crate) use packs::Forward;
@@ -450,12 +450,7 @@ impl Index {
     }
 
     /// A data segment entered the live list. Idempotent: a listed one stays as it is.
-    pub fn segment_sealed(&self, sealed: SealedSegment, holes: Vec<ShardIndex>) {
-        self.list_segment(sealed, &holes, Protection::Plain);
-    }
-
-    /// The same for one that may have encrypted blocks.
-    pub(crate) fn list_segment(&self, sealed: SealedSegment, holes: &[ShardIndex], protection: Protection) {
+    pub fn list_segment(&self, sealed: SealedSegment, holes: &[ShardIndex], protection: Protection) {
         self.state().segments.sealed(&sealed, holes, protection);
     }
 

@@ -4,7 +4,6 @@
 use super::Index;
 use super::format::IndexSegment;
 use super::segments::{Line, NextList, Segments};
-use crate::segment::tags::Protection;
 use xsan_types::{BLOCK_BYTES, VolumeId};
 
 /// Sums over the list of the last checkpoint. All are 0 unless the volume is encrypted.
@@ -62,11 +61,6 @@ impl Index {
 
     pub(crate) fn plain(&self) -> Plain {
         self.state().segments.plain()
-    }
-
-    /// Corrects the line of a segment that has just been listed without its tags.
-    pub(crate) fn set_protection(&self, number: u64, protection: Protection) {
-        self.state().segments.set_protection(number, protection);
     }
 
     /// The volume that a segment belongs to, and whose key its blocks need.

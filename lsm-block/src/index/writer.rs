@@ -154,7 +154,7 @@ impl<'a> Writer<'a> {
         if let Some((number, sealing)) = self.sealing.take() {
             let holes = sealing.await?;
             let segment = self.segments.get_mut(&number).expect("a sealed segment has pages");
-            segment.holes = holes.0.iter().filter(|hole| hole.0 < 64).fold(0, |mask, hole| mask | 1 << hole.0);
+            segment.holes = super::mask_of(&holes.0);
         }
         Ok(())
     }

@@ -73,12 +73,7 @@ impl SegmentStore for MemoryStore {
         })
     }
 
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
-        self.record(segment, &data);
-        self.call(Some(member.device), move |state| state.append(member, segment, offset, data))
-    }
-
-    fn append_with(
+    fn append(
         &self,
         member: MemberRef,
         segment: SegmentName,
@@ -121,11 +116,11 @@ impl SegmentStore for MemoryStore {
         self.call(Some(member.device), move |state| state.sealed(member, segment))
     }
 
-    fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()> {
+    fn trim_manifest(&self, member: MemberRef, border: u64) -> StoreResult<()> {
         self.call(Some(member.device), move |state| {
             state.check_decided(member.volume, border.saturating_sub(1));
             let manifest = &mut state.live(member)?.manifest;
-            manifest.retain(|line| line.name.number >= border || undecided.contains(&line.name.number));
+            manifest.retain(|line| line.name.number >= border);
             Ok(())
         })
     }

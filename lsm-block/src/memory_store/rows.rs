@@ -225,12 +225,7 @@ impl MemoryRows {
 }
 
 impl RowWriter for MemoryRows {
-    fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()> {
-        let append = self.append_with(band, data, false);
-        Box::pin(async move { append.await.map(drop) })
-    }
-
-    fn append_with(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool> {
+    fn append(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool> {
         let data = super::concat(&data);
         assert!(!data.is_empty() && data.len() == band.blocks() as usize * BLOCK, "all blocks of the band");
         {

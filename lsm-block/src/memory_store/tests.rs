@@ -32,19 +32,19 @@ fn block(byte: u8) -> Buf {
 fn an_append_answers_the_contiguous_length() {
     let store = MemoryStore::new(MemoryConfig::default());
     let at = member(&store, 1);
-    assert_eq!(now(store.append(at, name(1), 4096, block(2))), Ok(0));
-    assert_eq!(now(store.append(at, name(1), 0, block(1))), Ok(8192));
+    assert_eq!(now(store.append(at, name(1), 4096, block(2), false)), Ok(xsan_types::Appended::unflushed(0)));
+    assert_eq!(now(store.append(at, name(1), 0, block(1), false)), Ok(xsan_types::Appended::unflushed(8192)));
 }
 
 #[test]
 fn a_restart_closes_members_and_keeps_what_they_completed() {
     let store = MemoryStore::new(MemoryConfig::default());
     let at = member(&store, 1);
-    now(store.append(at, name(1), 0, block(1))).unwrap();
+    now(store.append(at, name(1), 0, block(1), false)).unwrap();
     store.stop(at.device);
     assert_eq!(now(store.confirm(at)), Err(StoreError::Unavailable { device: at.device }));
     store.start(at.device);
-    assert_eq!(now(store.append(at, name(1), 4096, block(1))), Err(StoreError::Closed { device: at.device }));
+    assert_eq!(now(store.append(at, name(1), 4096, block(1), false)), Err(StoreError::Closed { device: at.device }));
     let closed = now(store.close(at.device, VOLUME, Generation(2))).unwrap();
     assert_eq!(closed[0].state, MemberState::Whole);
     let replica = now(store.read_replica(at.device, VOLUME, at.set, name(1), 0, 4096)).unwrap();
@@ -57,7 +57,7 @@ fn a_power_loss_keeps_what_was_flushed() {
     for seed in 0..20 {
         let store = MemoryStore::new(MemoryConfig { seed, ..MemoryConfig::default() });
         let at = member(&store, 1);
-        now(store.append(at, name(1), 0, block(1))).unwrap();
+        now(store.append(at, name(1), 0, block(1), false)).unwrap();
         let request = FlushRequest {
             device: at.device,
             incarnation: at.incarnation,
@@ -66,7 +66,7 @@ fn a_power_loss_keeps_what_was_flushed() {
             shards: Vec::new(),
         };
         now(store.flush(request)).unwrap();
-        now(store.append(at, name(1), 4096, block(2))).unwrap();
+        now(store.append(at, name(1), 4096, block(2), false)).unwrap();
         store.power_loss(at.device);
         store.start(at.device);
         let closed = now(store.close(at.device, VOLUME, Generation(2))).unwrap();
@@ -82,7 +82,7 @@ fn closing_refuses_older_generations_and_their_appends() {
     let at = member(&store, 1);
     now(store.close(at.device, VOLUME, Generation(3))).unwrap();
     let closed = StoreError::Closed { device: at.device };
-    assert_eq!(now(store.append(at, name(1), 0, block(1))), Err(closed.clone()));
+    assert_eq!(now(store.append(at, name(1), 0, block(1), false)), Err(closed.clone()));
     assert_eq!(now(store.close(at.device, VOLUME, Generation(2))), Err(closed));
 }
 
@@ -123,7 +123,7 @@ fn a_segment_is_read_from_any_k_devices_and_holes_are_filled() {
 fn sealing_a_replica_with_a_gap_is_a_bug() {
     let store = MemoryStore::new(MemoryConfig::default());
     let at = member(&store, 1);
-    now(store.append(at, name(1), 4096, block(2))).unwrap();
+    now(store.append(at, name(1), 4096, block(2), false)).unwrap();
     now(store.seal(name(1), vec![block(1), block(2)])).unwrap();
     let sealed =
         SealedSegment { name: name(1), bytes: 8192, footer_offset: 4096, footer_crc: crc32c(&[2; 4096]), holes: 0 };
@@ -136,14 +136,17 @@ fn rows_are_complete_on_all_positions_or_fail() {
     assert!(store.rows_possible());
     let rows = now(store.open_rows(name(1))).unwrap();
     let row = || vec![Buf::copied(&vec![9; 4 * UNIT as usize])];
-    now(rows.append(Band::new(4, 0..16), row())).unwrap();
+    now(rows.append(Band::new(4, 0..16), row(), false)).unwrap();
     assert_eq!(rows.flush_requests().len(), 6);
     for request in rows.flush_requests() {
         now(store.flush(request)).unwrap();
     }
     store.stop(DeviceId(3));
     assert!(!store.rows_possible());
-    assert_eq!(now(rows.append(Band::new(4, 16..32), row())), Err(StoreError::Unavailable { device: DeviceId(3) }));
+    assert_eq!(
+        now(rows.append(Band::new(4, 16..32), row(), false)),
+        Err(StoreError::Unavailable { device: DeviceId(3) })
+    );
     let read = SegmentRead {
         segment: name(1),
         segment_bytes: 4 * UNIT,
@@ -167,13 +170,17 @@ fn planned_faults_hit_the_call_they_are_planned_for() {
     store.plan(1, Fault::LoseAnswer);
     store.plan(2, Fault::Stall);
     let away = StoreError::Unavailable { device: at.device };
-    assert_eq!(now(store.append(at, name(1), 0, block(1))), Err(away.clone()));
-    assert_eq!(now(store.append(at, name(1), 0, block(1))), Err(away));
-    let mut stalled = store.append(at, name(1), 4096, block(1));
+    assert_eq!(now(store.append(at, name(1), 0, block(1), false)), Err(away.clone()));
+    assert_eq!(now(store.append(at, name(1), 0, block(1), false)), Err(away));
+    let mut stalled = store.append(at, name(1), 4096, block(1), false);
     assert!((&mut stalled).now_or_never().is_none());
-    assert_eq!(now(store.append(at, name(1), 8192, block(1))), Ok(4096), "the lost answer had its effect");
+    assert_eq!(
+        now(store.append(at, name(1), 8192, block(1), false)),
+        Ok(xsan_types::Appended::unflushed(4096)),
+        "the lost answer had its effect"
+    );
     store.release();
-    assert_eq!(now(stalled), Ok(12288));
+    assert_eq!(now(stalled), Ok(xsan_types::Appended::unflushed(12288)));
 }
 
 #[test]

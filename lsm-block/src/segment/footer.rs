@@ -44,6 +44,15 @@ pub struct Footer {
     pub entries: Vec<FooterEntry>,
     /// One per position.
     pub crcs: Vec<Crc32c>,
+    /// Those of the same positions.
+    pub tags: Tags,
+}
+
+impl Default for Footer {
+    /// That of an empty segment, which has no name yet.
+    fn default() -> Self {
+        Self { segment: SegmentName::from_bytes(&[0; _]), entries: Vec::new(), crcs: Vec::new(), tags: Tags::default() }
+    }
 }
 
 /// Why bytes are not a footer.
@@ -65,8 +74,10 @@ pub fn footer_bytes(entries: usize, blocks: usize) -> usize {
 impl Footer {
     /// Encodes the footer, a multiple of 4096 bytes.
     pub fn encode(&self) -> Vec<u8> {
-        let length = footer_bytes(self.entries.len(), self.crcs.len());
-        let mut out = Vec::with_capacity(length);
+        let mut out = tags::encode_pages(self.segment, self.crcs.len() as u32, &self.tags);
+        let start = out.len();
+        let length = start + footer_bytes(self.entries.len(), self.crcs.len());
+        out.reserve_exact(length - start);
         out.extend_from_slice(&FOOTER_MAGIC.to_le_bytes());
         let has_unused = self.entries.iter().any(|entry| entry.kind == EntryKind::Unused);
         out.extend_from_slice(&if has_unused { FOOTER_VERSION_UNUSED } else { FOOTER_VERSION }.to_le_bytes());
@@ -74,7 +85,7 @@ impl Footer {
         out.extend_from_slice(&self.segment.to_bytes());
         out.extend_from_slice(&(self.entries.len() as u32).to_le_bytes());
         out.extend_from_slice(&(self.crcs.len() as u32).to_le_bytes());
-        out.resize(FIXED_BYTES, 0);
+        out.resize(start + FIXED_BYTES, 0);
         for entry in &self.entries {
             let kind = u64::from(entry.kind.code());
             assert!(entry.lba.0 < 1 << 56, "volumes have fewer than 2^56 blocks");
@@ -94,33 +105,11 @@ impl Footer {
         out
     }
 
-    /// The same for a segment whose blocks have these tags.
-    pub fn encode_tagged(&self, tags: &Tags) -> Vec<u8> {
-        if tags.is_empty() {
-            return self.encode();
-        }
-        let mut out = tags::encode_pages(self.segment, self.crcs.len() as u32, tags);
-        out.extend(self.encode());
-        let length = out.len();
-        out[length - TRAILER_BYTES..][..4].copy_from_slice(&(length as u32).to_le_bytes());
-        let crc = crc32c(&out[..length - CRC_BYTES]);
-        out[length - CRC_BYTES..].copy_from_slice(&crc.0.to_le_bytes());
-        out
-    }
-
     /// Decodes and verifies a whole footer of `segment`.
     ///
     /// # Errors
     /// [`FooterError`].
     pub fn decode(bytes: &[u8], segment: SegmentName) -> Result<Self, FooterError> {
-        Self::decode_tagged(bytes, segment).map(|(footer, _)| footer)
-    }
-
-    /// The same, with the tags of its blocks.
-    ///
-    /// # Errors
-    /// [`FooterError`].
-    pub fn decode_tagged(bytes: &[u8], segment: SegmentName) -> Result<(Self, Tags), FooterError> {
         if bytes.split_last_chunk().is_none_or(|(body, crc)| crc32c(body).0 != u32::from_le_bytes(*crc)) {
             return Err(FooterError::Damaged);
         }
@@ -133,16 +122,14 @@ impl Footer {
             _ => return Err(FooterError::Version(version)),
         };
         let tags = tags.filter(|_| footer.segment == segment).ok_or(FooterError::Damaged)?;
-        Ok((footer, tags))
+        Ok(Self { tags, ..footer })
     }
 
-    /// Where the footer starts in the last `bytes` of a segment, if it ends exactly there.
-    pub fn find_at_end(bytes: &[u8]) -> Option<usize> {
-        let at = bytes.len().checked_sub(TRAILER_BYTES)?;
-        let mut reader = Reader::new(bytes.get(at..)?);
+    /// The length of the footer with which `bytes` end, according to its trailer.
+    pub fn length_at_end(bytes: &[u8]) -> Option<usize> {
+        let mut reader = Reader::new(bytes.last_chunk::<TRAILER_BYTES>()?);
         let length = reader.u32()? as usize;
-        (reader.u32()? == FOOTER_MAGIC).then_some(())?;
-        bytes.len().checked_sub(length)
+        (reader.u32()? == FOOTER_MAGIC).then_some(length)
     }
 
     fn fields(bytes: &[u8]) -> Option<(u16, Self)> {
@@ -183,7 +170,7 @@ impl Footer {
             return None;
         }
         let crcs = (0..block_count).map(|_| reader.u32().map(Crc32c)).collect::<Option<Vec<_>>>()?;
-        Some((version, Self { segment, entries, crcs }))
+        Some((version, Self { segment, entries, crcs, tags: Tags::default() }))
     }
 }
 
@@ -202,6 +189,7 @@ mod tests {
                 FooterEntry { kind: EntryKind::Zero, lba: Lba(0), count: 1 << 32, version: version(10) },
             ],
             crcs: vec![Crc32c(11), Crc32c(12)],
+            tags: Tags::default(),
         }
     }
 
@@ -213,7 +201,7 @@ mod tests {
         assert_eq!(Footer::decode(&bytes, footer.segment), Ok(footer.clone()));
         let mut segment = vec![1; 8192];
         segment.extend_from_slice(&bytes);
-        assert_eq!(Footer::find_at_end(&segment), Some(8192));
+        assert_eq!(Footer::length_at_end(&segment), Some(4096));
         // Golden: changing it means a new version and a reader for this one.
         // (Without the CRC at the end: a CRC over itself is the same for every footer.)
         assert_eq!(crc32c(&bytes[..bytes.len() - 4]), Crc32c(GOLDEN));
@@ -234,13 +222,13 @@ mod tests {
 
     #[test]
     fn tags_precede_the_footer_in_version_3_whose_bytes_stay_as_they_are() {
-        let (footer, tags) = (sample(), Tags::from_iter([tags::BlockTag::default(), tags::BlockTag([7; 32])]));
-        let bytes = footer.encode_tagged(&tags);
+        let footer = Footer { tags: Tags::from_iter([tags::BlockTag::default(), tags::BlockTag([7; 32])]), ..sample() };
+        let bytes = footer.encode();
         // A page's CRC does not depend on its payload.
         assert_eq!([crc32c(&bytes[..4092]).0, crc32c(&bytes[4092..bytes.len() - 4]).0], [1_557_507_360, 1_771_580_725]);
-        assert_eq!(Footer::find_at_end(&bytes), Some(0));
+        assert_eq!(Footer::length_at_end(&bytes), Some(bytes.len()));
         assert_eq!(Footer::fields(&bytes).map(|(version, _)| version), Some(3), "what older releases see, and refuse");
-        assert_eq!(Footer::decode_tagged(&bytes, footer.segment), Ok((footer, tags)));
+        assert_eq!(Footer::decode(&bytes, footer.segment), Ok(footer));
     }
 
     #[test]

@@ -10,7 +10,7 @@ pub mod tags;
 
 pub use band::Band;
 pub use footer::{Footer, FooterEntry, FooterError};
-pub use record::{Durability, Entry, EntryKind, FlushMark, RecordBuilder, RecordError, RecordHeader, RowsRef};
+pub use record::{Durability, Entry, EntryKind, FlushMark, RecordError, RecordHeader, RowsRef};
 
 /// Logical bytes a sealed segment aims at, footer included: 16 MiB.
 pub const SEGMENT_BYTES: u64 = 16 << 20;

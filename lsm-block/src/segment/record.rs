@@ -106,7 +106,7 @@ pub struct Durability {
     pub mark: Option<FlushMark>,
 }
 
-/// A verified header.
+/// The header of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordHeader {
     /// The segment.
@@ -125,6 +125,17 @@ pub struct RecordHeader {
     pub entries: Vec<Entry>,
     /// One per data block, in order of the entries.
     pub crcs: Vec<Crc32c>,
+    /// Those of the same blocks.
+    pub tags: Tags,
+}
+
+impl Default for RecordHeader {
+    /// That of an empty record, which has no place yet.
+    fn default() -> Self {
+        let (offset, header_bytes, first_block, rows, durability, entries, crcs, tags) = Default::default();
+        let segment = SegmentName::from_bytes(&[0; _]);
+        Self { segment, offset, header_bytes, first_block, rows, durability, entries, crcs, tags }
+    }
 }
 
 /// Why bytes are not a record.
@@ -164,24 +175,16 @@ impl RecordHeader {
     /// # Errors
     /// [`RecordError::Absent`] for anything that is not exactly this record; `Version` for a newer format.
     pub fn parse(bytes: &[u8], segment: SegmentName, offset: u64) -> Result<Self, RecordError> {
-        Self::parse_tagged(bytes, segment, offset).map(|(header, _)| header)
-    }
-
-    /// The same, with the tags of its blocks.
-    ///
-    /// # Errors
-    /// As there.
-    pub fn parse_tagged(bytes: &[u8], segment: SegmentName, offset: u64) -> Result<(Self, Tags), RecordError> {
         let length = Self::peek_header_bytes(bytes).ok_or(RecordError::Absent)?;
         let bytes = bytes.get(..length).ok_or(RecordError::Absent)?;
-        let (version, header, tags) = Self::fields(bytes).ok_or(RecordError::Absent)?;
+        let (version, header) = Self::fields(bytes).ok_or(RecordError::Absent)?;
         if !(RECORD_VERSION..=RECORD_VERSION_TAGS).contains(&version) {
             return Err(RecordError::Version(version));
         }
         if header.segment != segment || header.offset != offset {
             return Err(RecordError::Absent);
         }
-        Ok((header, tags))
+        Ok(header)
     }
 
     /// Whether `bytes` begin with the header of this record, intact or not. Two of magic, name and offset must match.
@@ -192,11 +195,11 @@ impl RecordHeader {
             [has(0, &RECORD_MAGIC.to_le_bytes()), has(24, &segment.to_bytes()), has(56, &offset.to_le_bytes())];
         let intact = || Self::fields(bytes.get(..Self::peek_header_bytes(bytes)?)?);
         matches.into_iter().filter(|matches| *matches).count() >= 2
-            && intact().is_none_or(|(_, header, _)| (header.segment, header.offset) == (segment, offset))
+            && intact().is_none_or(|(_, header)| (header.segment, header.offset) == (segment, offset))
     }
 
     /// All fields, the CRC checked before anything is believed.
-    fn fields(bytes: &[u8]) -> Option<(u16, Self, Tags)> {
+    fn fields(bytes: &[u8]) -> Option<(u16, Self)> {
         let stored = Reader::new(bytes.get(CRC_AT..)?).u32()?;
         let mut unsigned = bytes.to_vec();
         unsigned.get_mut(CRC_AT..CRC_AT + 4)?.fill(0);
@@ -259,64 +262,16 @@ impl RecordHeader {
         let crcs = (0..block_count).map(|_| reader.u32().map(Crc32c)).collect::<Option<Vec<_>>>()?;
         let tags =
             Tags::decode(reader.take(if version == RECORD_VERSION_TAGS { block_count * TAG_BYTES } else { 0 })?);
-        Some((version, Self { segment, offset, header_bytes, first_block, rows, durability, entries, crcs }, tags))
-    }
-}
-
-/// Bytes of the header of a record with so many entries and blocks, in whole sectors.
-pub fn header_bytes(entries: usize, blocks: usize, rows: bool, sector: u32) -> usize {
-    let bytes = FIXED_BYTES + if rows { ROWS_BYTES } else { 0 } + entries * ENTRY_BYTES + blocks * CRC_BYTES;
-    bytes.next_multiple_of(sector as usize)
-}
-
-/// The same if its blocks are encrypted.
-pub fn tagged_header_bytes(entries: usize, blocks: usize, rows: bool, sector: u32) -> usize {
-    (header_bytes(entries, blocks, rows, 1) + blocks * TAG_BYTES).next_multiple_of(sector as usize)
-}
-
-/// Writes record headers.
-#[derive(Clone, Copy, Debug)]
-pub struct RecordBuilder {
-    /// The segment.
-    pub segment: SegmentName,
-    /// Byte offset of the record.
-    pub offset: u64,
-    /// Dense ordinal of the first inline block.
-    pub first_block: u32,
-    /// Where the data lies if not inline.
-    pub rows: Option<RowsRef>,
-}
-
-impl RecordBuilder {
-    /// Encodes the header into `out` (exactly [`header_bytes`] long).
-    ///
-    /// # Panics
-    /// When `out` is too short or the sequences of the entries span more than 2^24: bugs of the batch builder.
-    pub fn encode(&self, entries: &[Entry], crcs: &[Crc32c], out: &mut [u8]) {
-        self.encode_with(Durability::default(), entries, crcs, out);
+        Some((version, Self { segment, offset, header_bytes, first_block, rows, durability, entries, crcs, tags }))
     }
 
-    /// As [`RecordBuilder::encode`], with what is known to be stored.
+    /// Encodes it into the first [`Self::header_bytes`] of `record`.
     ///
     /// # Panics
-    /// As there.
-    pub fn encode_with(&self, durability: Durability, entries: &[Entry], crcs: &[Crc32c], out: &mut [u8]) {
-        self.encode_tagged(durability, entries, crcs, &Tags::default(), out);
-    }
-
-    /// As [`RecordBuilder::encode_with`]. If there are tags, `out` is [`tagged_header_bytes`] long.
-    ///
-    /// # Panics
-    /// As there.
-    pub fn encode_tagged(
-        &self,
-        durability: Durability,
-        entries: &[Entry],
-        crcs: &[Crc32c],
-        tags: &Tags,
-        out: &mut [u8],
-    ) {
-        let length = u32::try_from(out.len()).expect("a header is small");
+    /// When those are too few or the sequences of the entries span more than 2^24: bugs of the batch builder.
+    pub fn encode(&self, record: &mut [u8]) {
+        let Self { header_bytes: length, durability, entries, crcs, tags, .. } = self;
+        let out = &mut record[..*length as usize];
         let base = entries.iter().map(|entry| entry.sequence.0).min().unwrap_or(0);
         out.fill(0);
         put(out, 0, &RECORD_MAGIC.to_le_bytes());
@@ -374,6 +329,13 @@ impl RecordBuilder {
     }
 }
 
+/// Bytes of the header of a record with so many entries and blocks, in whole sectors.
+pub fn header_bytes(entries: usize, blocks: usize, has_rows: bool, has_tags: bool, sector: u32) -> usize {
+    let block_bytes = CRC_BYTES + if has_tags { TAG_BYTES } else { 0 };
+    let bytes = FIXED_BYTES + if has_rows { ROWS_BYTES } else { 0 } + entries * ENTRY_BYTES + blocks * block_bytes;
+    bytes.next_multiple_of(sector as usize)
+}
+
 fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
     out[at..at + bytes.len()].copy_from_slice(bytes);
 }
@@ -393,35 +355,34 @@ mod tests {
         }
     }
 
-    fn sample() -> (Vec<Entry>, Vec<Crc32c>, Vec<u8>) {
-        sample_of(true)
+    fn empty() -> RecordHeader {
+        RecordHeader { segment: name(), offset: 8192, header_bytes: 512, first_block: 9, ..RecordHeader::default() }
     }
 
-    fn sample_of(is_whole_rows: bool) -> (Vec<Entry>, Vec<Crc32c>, Vec<u8>) {
+    fn encoded(header: &RecordHeader) -> Vec<u8> {
+        let mut bytes = vec![0xee; 512];
+        header.encode(&mut bytes);
+        bytes
+    }
+
+    fn sample(is_whole_rows: bool) -> RecordHeader {
         let entries = vec![
             Entry { kind: EntryKind::Data, lba: Lba(10), count: 2, sequence: Sequence(100) },
             Entry { kind: EntryKind::Zero, lba: Lba(1 << 40), count: u32::MAX, sequence: Sequence(101) },
             Entry { kind: EntryKind::Data, lba: Lba(0), count: 1, sequence: Sequence(102) },
         ];
-        let crcs = vec![Crc32c(1), Crc32c(2), Crc32c(3)];
-        let mut out = vec![0xee; header_bytes(entries.len(), crcs.len(), true, 512)];
         let rows = RowsRef { number: 43, pg: PgId { pool: PoolId(1), index: 6 }, first_block: 64, is_whole_rows };
-        RecordBuilder { segment: name(), offset: 8192, first_block: 9, rows: Some(rows) }
-            .encode(&entries, &crcs, &mut out);
-        (entries, crcs, out)
+        RecordHeader { rows: Some(rows), entries, crcs: vec![Crc32c(1), Crc32c(2), Crc32c(3)], ..empty() }
     }
 
     #[test]
     fn a_header_is_read_back_as_written() {
-        let (entries, crcs, bytes) = sample();
-        let header = RecordHeader::parse(&bytes, name(), 8192).unwrap();
-        assert_eq!((header.entries, header.crcs, header.first_block), (entries, crcs, 9));
-        assert_eq!(header.rows.unwrap().first_block, 64);
+        assert_eq!(RecordHeader::parse(&encoded(&sample(true)), name(), 8192), Ok(sample(true)));
     }
 
     #[test]
     fn a_header_of_another_name_or_offset_is_no_record() {
-        let (_, _, bytes) = sample();
+        let bytes = encoded(&sample(true));
         let mut other = name();
         other.number = 41;
         assert_eq!(RecordHeader::parse(&bytes, other, 8192), Err(RecordError::Absent));
@@ -431,39 +392,34 @@ mod tests {
     #[test]
     fn the_bytes_of_version_1_stay_as_they_are() {
         // Golden: changing it means a new version and a reader for this one.
-        let (_, _, bytes) = sample();
-        assert_eq!(bytes.len(), 512);
+        let bytes = encoded(&sample(true));
+        assert_eq!(header_bytes(3, 3, true, false, 512), 512);
         assert_eq!(crc32c(&bytes), Crc32c(GOLDEN));
     }
     const GOLDEN: u32 = 2_582_558_365;
 
     #[test]
     fn a_band_that_is_not_whole_rows_is_named_in_version_2_whose_bytes_stay_as_they_are() {
-        let (_, _, bytes) = sample_of(false);
+        let bytes = encoded(&sample(false));
         assert_eq!((&bytes[4..6], crc32c(&bytes)), (&[2, 0][..], Crc32c(3_164_802_776)));
         assert!(!RecordHeader::parse(&bytes, name(), 8192).unwrap().rows.unwrap().is_whole_rows);
     }
 
     #[test]
     fn tags_follow_the_checksums_in_version_3_whose_bytes_stay_as_they_are() {
-        let header = RecordHeader::parse(&sample().2, name(), 8192).unwrap();
-        let tags: Tags = (1..=3).map(|byte| crate::segment::tags::BlockTag([byte; 32])).collect();
-        let mut bytes = vec![0; tagged_header_bytes(3, 3, true, 512)];
-        let builder = RecordBuilder { segment: name(), offset: 8192, first_block: 9, rows: header.rows };
-        builder.encode_tagged(header.durability, &header.entries, &header.crcs, &tags, &mut bytes);
+        let tags = (1..=3).map(|byte| crate::segment::tags::BlockTag([byte; 32])).collect();
+        let header = RecordHeader { tags, ..sample(true) };
+        let bytes = encoded(&header);
         assert_eq!((&bytes[4..8], crc32c(&bytes)), (&[3, 0, 9, 0][..], Crc32c(1_361_781_051)));
-        assert_eq!(RecordHeader::parse_tagged(&bytes, name(), 8192), Ok((header, tags)));
+        assert_eq!(RecordHeader::parse(&bytes, name(), 8192), Ok(header));
     }
 
     #[test]
     fn durability_uses_only_bytes_that_older_releases_ignore() {
         let mark = Some(FlushMark { number: 0x0102, shard_blocks: 0x30 });
         let durability = Durability { follows_rows: true, flushed_bytes: 0x0400, mark };
-        let builder = RecordBuilder { segment: name(), offset: 8192, first_block: 9, rows: None };
-        let (mut bytes, mut expected) = (vec![0; 512], vec![0; 512]);
-        builder.encode_with(durability, &[], &[], &mut bytes);
+        let (bytes, mut expected) = (encoded(&RecordHeader { durability, ..empty() }), encoded(&empty()));
         assert_eq!(RecordHeader::parse(&bytes, name(), 8192).unwrap().durability, durability);
-        builder.encode(&[], &[], &mut expected);
         expected[6] = 6;
         expected[72..88].copy_from_slice(&[0, 4, 0, 0, 0x30, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
         expected[CRC_AT..CRC_AT + 4].copy_from_slice(&bytes[CRC_AT..CRC_AT + 4]);
@@ -473,20 +429,19 @@ mod tests {
     #[test]
     fn a_header_that_names_blocks_beyond_any_volume_is_no_record() {
         for (lba, is_record) in [(LBA_MAX - 2, true), (LBA_MAX - 1, false), (u64::MAX - 2, false)] {
-            let entries = [Entry { kind: EntryKind::Zero, lba: Lba(lba), count: 2, sequence: Sequence(1) }];
-            let mut bytes = vec![0; header_bytes(1, 0, false, 512)];
-            RecordBuilder { segment: name(), offset: 0, first_block: 0, rows: None }.encode(&entries, &[], &mut bytes);
-            assert_eq!(RecordHeader::parse(&bytes, name(), 0).is_ok(), is_record, "block {lba}");
+            let entries = vec![Entry { kind: EntryKind::Zero, lba: Lba(lba), count: 2, sequence: Sequence(1) }];
+            let bytes = encoded(&RecordHeader { entries, ..empty() });
+            assert_eq!(RecordHeader::parse(&bytes, name(), 8192).is_ok(), is_record, "block {lba}");
         }
     }
 
     proptest! {
         #[test]
         fn damaged_headers_are_refused(at in 0usize..512, bit in 0u8..8) {
-            let (_, _, mut bytes) = sample();
+            let mut bytes = encoded(&sample(true));
             bytes[at] ^= 1 << bit;
             let other = SegmentName { number: 41, ..name() };
-            prop_assert!(!RecordHeader::is_remnant(&sample().2, other, 8192));
+            prop_assert!(!RecordHeader::is_remnant(&encoded(&sample(true)), other, 8192));
             prop_assert!(RecordHeader::parse(&bytes, name(), 8192).is_err());
             prop_assert!(RecordHeader::is_remnant(&bytes, name(), 8192));
         }

@@ -137,8 +137,8 @@ pub enum Protection {
 
 impl Protection {
     /// That of a segment with this footer.
-    pub fn of(footer: &Footer, tags: &Tags) -> Self {
-        let encrypted = tags.0.iter().filter(|tag| !tag.is_plain()).count() as u64;
+    pub fn of(footer: &Footer) -> Self {
+        let encrypted = footer.tags.0.iter().filter(|tag| !tag.is_plain()).count() as u64;
         let data = footer.entries.iter().filter(|entry| entry.kind == EntryKind::Data).map(|entry| entry.count);
         match encrypted {
             0 => Self::Plain,
@@ -153,10 +153,10 @@ pub fn tag_page_bytes(positions: usize) -> usize {
     positions.div_ceil(PAGE_TAGS as usize) * PAGE
 }
 
-/// The first pages of the footer of a segment with so many positions. Each can be read and verified by itself.
+/// The first pages of the footer of a segment with so many positions, if it has tags. Each can be read and verified by itself.
 pub(super) fn encode_pages(segment: SegmentName, positions: u32, tags: &Tags) -> Vec<u8> {
-    let mut pages = vec![0; tag_page_bytes(positions as usize)];
-    let count = positions.div_ceil(PAGE_TAGS);
+    let count = if tags.is_empty() { 0 } else { positions.div_ceil(PAGE_TAGS) };
+    let mut pages = vec![0; count as usize * PAGE];
     for (number, page) in (0..).zip(pages.as_chunks_mut::<PAGE>().0) {
         page[..4].copy_from_slice(&FOOTER_MAGIC.to_le_bytes());
         page[4..6].copy_from_slice(&FOOTER_VERSION_TAGS.to_le_bytes());

@@ -214,7 +214,7 @@ fn a_segment_whose_last_row_was_filled_up_is_cleaned_like_any_other() {
         volume.checkpoint().await.expect("a checkpoint");
         let has_unused = |name| {
             let body = rig.store.body(name)?;
-            let footer = Footer::decode(&body[Footer::find_at_end(&body)?..], name).ok()?;
+            let footer = Footer::decode(&body[body.len() - Footer::length_at_end(&body)?..], name).ok()?;
             Some(footer.entries.iter().any(|entry| entry.kind == EntryKind::Unused))
         };
         assert!(rig.store.segments(VOLUME).into_iter().any(|name| has_unused(name) == Some(true)));

@@ -21,7 +21,7 @@ async fn take_over(blocks: u32, line: impl Fn(SealedSegment) -> SealedSegment) -
     let version = Version { generation: Generation(1), sequence: Sequence(1) };
     let entry = FooterEntry { kind: EntryKind::Data, lba: Lba(0), count: blocks.into(), version };
     let crcs = vec![crc32c(&[7; 4096]); blocks as usize];
-    let footer = Footer { segment: SEGMENT, entries: vec![entry], crcs }.encode();
+    let footer = Footer { segment: SEGMENT, entries: vec![entry], crcs, ..Footer::default() }.encode();
     let body = vec![Buf::copied(&[7; 4096]), Buf::copied(&footer)];
     rig.store.seal(SEGMENT, body).await.expect("sealed");
     let footer_crc: Crc32c = crc32c(&footer);

@@ -105,9 +105,10 @@ fn stored_secrets(rig: &Rig, volume: VolumeId) -> usize {
 fn tags_in(name: SegmentName, bytes: &[u8]) -> Tags {
     if bytes.starts_with(b"XREC") {
         let offset = u64::from_le_bytes(bytes[56..64].try_into().unwrap());
-        return RecordHeader::parse_tagged(bytes, name, offset).expect("a record").1;
+        return RecordHeader::parse(bytes, name, offset).expect("a record").tags;
     }
-    Footer::find_at_end(bytes).map_or_else(Tags::default, |at| Footer::decode_tagged(&bytes[at..], name).unwrap().1)
+    Footer::length_at_end(bytes)
+        .map_or_default(|length| Footer::decode(&bytes[bytes.len() - length..], name).unwrap().tags)
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, VOLUME};
 use lsm_block::memory_store::MemoryRegisters;
-use lsm_block::segment::{Band, Durability, Entry, EntryKind, RecordBuilder, RowsRef};
+use lsm_block::segment::{Band, Durability, Entry, EntryKind, RecordHeader, RowsRef};
 use lsm_block::store::{Outage, Registers, SegmentStore};
 use lsm_block::{AckPolicy, Volume, VolumeConfig, VolumeError};
 use std::sync::Arc;
@@ -21,15 +21,19 @@ const PG: PgId = PgId { pool: PoolId(1), index: 0 };
 const JOURNAL: SegmentName = SegmentName { volume: VOLUME, generation: Generation(1), number: 1, pg: PG };
 const ROWS: SegmentName = SegmentName { number: 2, ..JOURNAL };
 
+fn first_header() -> RecordHeader {
+    RecordHeader { segment: JOURNAL, header_bytes: HEADER as u32, ..RecordHeader::default() }
+}
+
 /// Three records, each flushed before the next. Record n fills block n with n + 1.
 fn three_records() -> Vec<u8> {
     let record = |at: usize| {
         let mut bytes = vec![at as u8 + 1; RECORD];
         let entry = Entry { kind: EntryKind::Data, lba: Lba(at as u64), count: 1, sequence: Sequence(at as u64 + 1) };
         let durability = Durability { flushed_bytes: (at * RECORD) as u32, ..Durability::default() };
-        let builder =
-            RecordBuilder { segment: JOURNAL, offset: (at * RECORD) as u64, first_block: at as u32, rows: None };
-        builder.encode_with(durability, &[entry], &[crc32c(&bytes[HEADER..])], &mut bytes[..HEADER]);
+        let header =
+            RecordHeader { offset: (at * RECORD) as u64, first_block: at as u32, durability, ..first_header() };
+        RecordHeader { entries: vec![entry], crcs: vec![crc32c(&bytes[HEADER..])], ..header }.encode(&mut bytes);
         bytes
     };
     (0..3).flat_map(record).collect()
@@ -50,7 +54,7 @@ async fn with_journals<const N: usize>(env: &Env, journals: [Vec<u8>; N]) -> (Ri
         let incarnation = rig.store.create_member(device, VOLUME, set, Vec::new()).await.expect("a member").incarnation;
         let member = MemberRef { device, volume: VOLUME, set, incarnation };
         if !bytes.is_empty() {
-            rig.store.append(member, JOURNAL, 0, Buf::copied(&bytes)).await.expect("an append");
+            rig.store.append(member, JOURNAL, 0, Buf::copied(&bytes), false).await.expect("an append");
         }
         let flush =
             FlushRequest { device, incarnation, member: Some(member), replicas: Vec::new(), shards: Vec::new() };
@@ -212,8 +216,8 @@ async fn with_older_record(env: &Env) -> (Rig, Vec<DeviceId>) {
     let entry = Entry { kind: EntryKind::Data, lba: Lba(0), count: 32, sequence: Sequence(1) };
     let rows = Some(RowsRef { number: ROWS.number, pg: PG, first_block: 0, is_whole_rows: true });
     let mut bytes = vec![0; HEADER];
-    let builder = RecordBuilder { segment: JOURNAL, offset: 0, first_block: 0, rows };
-    builder.encode(&[entry], &[crc32c(&[7; BLOCK]); 32], &mut bytes);
+    RecordHeader { rows, entries: vec![entry], crcs: vec![crc32c(&[7; BLOCK]); 32], ..first_header() }
+        .encode(&mut bytes);
     with_journals(env, [bytes.clone(), bytes]).await
 }
 
@@ -233,7 +237,7 @@ fn rows_of_an_older_release_are_waited_for_and_mark_the_volume_if_they_are_gone(
         for are_replaced in [false, true] {
             let (mut rig, devices) = with_older_record(&env).await;
             let rows = rig.store.open_rows(ROWS).await.expect("a row segment");
-            rows.append(Band::new(2, 0..16), vec![Buf::copied(&vec![7; 32 * BLOCK])]).await.expect("a row");
+            rows.append(Band::new(2, 0..16), vec![Buf::copied(&vec![7; 32 * BLOCK])], false).await.expect("a row");
             devices[1..].iter().for_each(|&device| rig.store.stop(device));
             assert!(Volume::open(rig.config(Rig::tuning())).await.is_err(), "it goes on without them");
             devices[1..].iter().filter(|_| are_replaced).for_each(|&device| rig.store.lose(device));
@@ -247,6 +251,14 @@ fn rows_of_an_older_release_are_waited_for_and_mark_the_volume_if_they_are_gone(
 struct AfterOutage(MemoryRegisters, Outage);
 
 impl Registers for AfterOutage {
+    fn last_known_checkpoint(&self, volume: VolumeId) -> Option<xsan_types::CheckpointRef> {
+        self.0.last_known_checkpoint(volume)
+    }
+
+    fn source_blocks(&self, volume: VolumeId) -> u64 {
+        self.0.source_blocks(volume)
+    }
+
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
         self.0.read(volume)
     }

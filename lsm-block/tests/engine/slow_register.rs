@@ -20,6 +20,18 @@ struct Slow {
 }
 
 impl Registers for Slow {
+    fn last_known_checkpoint(&self, volume: VolumeId) -> Option<xsan_types::CheckpointRef> {
+        self.registers.last_known_checkpoint(volume)
+    }
+
+    fn source_blocks(&self, volume: VolumeId) -> u64 {
+        self.registers.source_blocks(volume)
+    }
+
+    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
+        self.registers.mark_suspect(volume, reason)
+    }
+
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
         let (env, mut checkpoints, read) =
             (self.env.clone(), self.checkpoints.subscribe(), self.registers.read(volume));
@@ -55,6 +67,18 @@ impl Registers for Slow {
 struct Late(Env, MemoryRegisters);
 
 impl Registers for Late {
+    fn last_known_checkpoint(&self, volume: VolumeId) -> Option<xsan_types::CheckpointRef> {
+        self.1.last_known_checkpoint(volume)
+    }
+
+    fn source_blocks(&self, volume: VolumeId) -> u64 {
+        self.1.source_blocks(volume)
+    }
+
+    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
+        self.1.mark_suspect(volume, reason)
+    }
+
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
         let (pause, read) = (self.0.sleep(Duration::from_millis(20)), self.1.read(volume));
         Box::pin(async move {

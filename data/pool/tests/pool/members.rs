@@ -201,8 +201,9 @@ async fn journal_calls_reach_their_device_and_refusals_say_what_they_mean() {
     let set = SetId { generation: Generation(1), number: 1 };
     let made = cluster.pool.create_member(device(2), VolumeId(7), set, Vec::new()).await.unwrap();
     assert_eq!((made.incarnation, made.sector), (Incarnation(1), 4096));
-    let append = |incarnation| cluster.pool.append(member(2, incarnation), segment(1), 8192, Buf::copied(&[0; 4096]));
-    assert_eq!(append(1).await, Ok(12288));
+    let append =
+        |incarnation| cluster.pool.append(member(2, incarnation), segment(1), 8192, Buf::copied(&[0; 4096]), false);
+    assert_eq!(append(1).await.map(|appended| appended.length), Ok(12288));
     assert_eq!(append(2).await, Err(StoreError::Closed { device: device(2) }), "another process");
     for (refusal, meaning) in [
         (NodeError::Unavailable, StoreError::Unavailable { device: device(2) }),
@@ -234,7 +235,7 @@ async fn journal_calls_reach_their_device_and_refusals_say_what_they_mean() {
 #[tokio::test]
 async fn appends_start_when_called_not_when_waited_for() {
     let cluster = Cluster::new(rs42(), 0);
-    let pending = cluster.pool.append(member(1, 1), segment(1), 0, Buf::copied(&[0; 4096]));
+    let pending = cluster.pool.append(member(1, 1), segment(1), 0, Buf::copied(&[0; 4096]), false);
     assert_eq!(cluster.nodes[1].state().calls, 1);
     drop(pending);
 }

@@ -270,6 +270,7 @@ async fn rows_on_real_nodes_end_as_the_shards_of_a_seal() {
                 writer.append(
                     rows_band(scheme, number..number + 1),
                     vec![aligned(&body[number * row..(number + 1) * row])],
+                    false,
                 )
             })
             .collect();
@@ -296,10 +297,10 @@ async fn a_restarted_node_ends_a_segment_of_rows() {
     let mut real = Real::new(Scheme::rs(2, 1).unwrap()).await;
     let body = Random::new(4).bytes(4 * UNIT);
     let writer = real.pool.open_rows(segment(1)).await.unwrap();
-    writer.append(Band::new(2, 0..16), vec![aligned(&body[..2 * UNIT])]).await.unwrap();
+    writer.append(Band::new(2, 0..16), vec![aligned(&body[..2 * UNIT])], false).await.unwrap();
     real.kill(1, false).await;
     real.restart(1).await;
-    let second = writer.append(Band::new(2, 16..32), vec![aligned(&body[2 * UNIT..])]).await;
+    let second = writer.append(Band::new(2, 16..32), vec![aligned(&body[2 * UNIT..])], false).await;
     assert_eq!(second, Err(StoreError::Unavailable { device: device(1) }));
     // What was complete is still there, for whoever recovers the volume.
     real.check_reads(segment(1), &body[..2 * UNIT], &mut Random::new(5), "after the restart").await;
@@ -312,7 +313,7 @@ async fn a_position_denies_a_band_only_if_it_has_a_shorter_shard() {
     let row = Band::new(2, 0..16);
     let writer = real.pool.open_rows(segment(1)).await.unwrap();
     assert!(!real.pool.lacks_band(segment(1), row).await, "the disks may have been replaced");
-    writer.append(row, vec![aligned(&Random::new(4).bytes(2 * UNIT))]).await.unwrap();
+    writer.append(row, vec![aligned(&Random::new(4).bytes(2 * UNIT))], false).await.unwrap();
     assert!(!real.pool.lacks_band(segment(1), row).await);
     assert!(real.pool.lacks_band(segment(1), row.next(16)).await);
 }

@@ -40,7 +40,10 @@ async fn rows_and_footer_give_the_shards_of_a_seal() {
             while first < rows {
                 let next = first + 1 + dice.below((rows - first) as u64) as usize;
                 let piece = [4096, 12288, 65536, 1 << 20][dice.below(4) as usize];
-                writer.append(rows_band(scheme, first..next), rows_of(&body, row, first..next, piece)).await.unwrap();
+                writer
+                    .append(rows_band(scheme, first..next), rows_of(&body, row, first..next, piece), false)
+                    .await
+                    .unwrap();
                 let written = &body[..next * row];
                 cluster.check_reads(segment(2), written, &mut dice, 3, &format!("{scheme} open, {next} rows")).await;
                 first = next;
@@ -69,7 +72,7 @@ async fn bands_of_any_height_give_the_shards_of_a_seal_and_are_read_with_m_devic
         while band.shard_blocks().end < 80 {
             band = band.next((1 + dice.below(20) as u32).min(80 - band.shard_blocks().end));
             let blocks = band.positions().flat_map(|position| &body[position as usize * 4096..][..4096]);
-            writer.append(band, unaligned(&blocks.copied().collect::<Vec<u8>>(), 4096)).await.unwrap();
+            writer.append(band, unaligned(&blocks.copied().collect::<Vec<u8>>(), 4096), false).await.unwrap();
             cluster.take_down(&dice.choose(scheme.tolerates(), scheme.width()));
             for run in band.runs() {
                 let (offset, bytes) = (run.start as usize * 4096, run.len() * 4096);
@@ -93,7 +96,7 @@ async fn open_rows_are_read_with_m_devices_away() {
         let row = scheme.k() * UNIT;
         let mut cluster = Cluster::new(scheme, 0);
         let body = dice.bytes(3 * row);
-        open(&cluster, 1).await.append(rows_band(scheme, 0..3), rows_of(&body, row, 0..3, 65536)).await.unwrap();
+        open(&cluster, 1).await.append(rows_band(scheme, 0..3), rows_of(&body, row, 0..3, 65536), false).await.unwrap();
         cluster.take_down(&dice.choose(scheme.tolerates(), scheme.width()));
         cluster.check_reads(segment(1), &body, &mut dice, 10, "open and degraded").await;
     }
@@ -105,7 +108,10 @@ async fn writing_rows_reads_nothing_and_copies_no_aligned_data() {
     let body = Random::new(3).bytes(16 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
     for row in 0..16 {
-        writer.append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 4 * UNIT)).await.unwrap();
+        writer
+            .append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 4 * UNIT), false)
+            .await
+            .unwrap();
     }
     writer.finish(aligned(&[1; 4096])).await.unwrap();
     let stats = cluster.pool.stats();
@@ -118,11 +124,12 @@ async fn overlapping_appends_complete_when_all_before_them_are_there() {
     let cluster = Cluster::new(rs42(), 0);
     let body = Random::new(4).bytes(4 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
-    let append =
-        |row: usize| writer.append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 65536));
+    let append = |row: usize| {
+        writer.append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 65536), false)
+    };
     append(0).await.unwrap();
     cluster.stall(3, STALLED);
-    let mut late: Vec<StoreResult<()>> = (1..4).map(append).collect();
+    let mut late: Vec<StoreResult<bool>> = (1..4).map(append).collect();
     cluster.until(|cluster| cluster.nodes[5].state().shards.values().any(|shard| shard.bytes.len() == 4 * UNIT)).await;
     assert!(late.iter_mut().all(|append| append.now_or_never().is_none()), "position 3 has not answered");
     let lengths = |writer: &Arc<dyn RowWriter>| -> Vec<u64> {
@@ -149,9 +156,9 @@ async fn a_caller_who_leaves_harms_nobody() {
     let cluster = Cluster::new(rs42(), 0);
     let body = Random::new(5).bytes(3 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
-    drop(writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 4096)));
-    drop(writer.append(rows_band(rs42(), 1..2), rows_of(&body, 4 * UNIT, 1..2, 4096)));
-    writer.append(rows_band(rs42(), 2..3), rows_of(&body, 4 * UNIT, 2..3, 4096)).await.unwrap();
+    drop(writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 4096), false));
+    drop(writer.append(rows_band(rs42(), 1..2), rows_of(&body, 4 * UNIT, 1..2, 4096), false));
+    writer.append(rows_band(rs42(), 2..3), rows_of(&body, 4 * UNIT, 2..3, 4096), false).await.unwrap();
     writer.finish(Buf::new()).await.unwrap();
     cluster.check_reads(segment(1), &body, &mut Random::new(6), 3, "after dropped appends").await;
 }
@@ -167,9 +174,12 @@ async fn whatever_fails_fails_the_segment_and_says_it_is_a_device_not_the_owner(
             let writer = open(&cluster, 1).await;
             let mut results = Vec::new();
             for row in 0..2 {
-                results.push(
-                    writer.append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 65536)).await,
+                let append = writer.append(
+                    rows_band(rs42(), row..row + 1),
+                    rows_of(&body, 4 * UNIT, row..row + 1, 65536),
+                    false,
                 );
+                results.push(append.await.map(drop));
             }
             results.push(writer.finish(aligned(&[1; 4096])).await);
             let device = cluster.nodes[failing].device;
@@ -187,15 +197,15 @@ async fn a_restarted_process_and_a_full_device_fail_the_segment() {
     let body = Random::new(8).bytes(2 * 4 * UNIT);
     let cluster = Cluster::new(rs42(), 0);
     let writer = open(&cluster, 1).await;
-    writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536)).await.unwrap();
+    writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536), false).await.unwrap();
     cluster.nodes[4].restart();
-    let result = writer.append(rows_band(rs42(), 1..2), rows_of(&body, 4 * UNIT, 1..2, 65536)).await;
+    let result = writer.append(rows_band(rs42(), 1..2), rows_of(&body, 4 * UNIT, 1..2, 65536), false).await;
     assert_eq!(result, Err(StoreError::Unavailable { device: cluster.nodes[4].device }));
 
     let writer = open(&cluster, 2).await;
     cluster.nodes[0].state().is_full = true;
     assert_eq!(
-        writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536)).await,
+        writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536), false).await,
         Err(StoreError::NoSpace)
     );
 }
@@ -206,7 +216,7 @@ async fn a_device_that_hangs_fails_the_segment_when_the_map_says_it_is_down() {
     let body = Random::new(9).bytes(4 * UNIT);
     let writer = open(&cluster, 1).await;
     cluster.stall(1, STALLED);
-    let append = writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536));
+    let append = writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536), false);
     cluster.until(|cluster| !cluster.nodes[1].state().shards.is_empty()).await;
     cluster.take_down(&[1]);
     assert_eq!(append.await, Err(StoreError::Unavailable { device: cluster.nodes[1].device }));
@@ -225,13 +235,13 @@ async fn appends_out_of_order_or_out_of_shape_are_refused() {
     let cluster = Cluster::new(rs42(), 0);
     let body = Random::new(10).bytes(2 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
-    let append = |row, data: Vec<Buf>| writer.append(rows_band(rs42(), row..row + 1), data);
+    let append = |row, data: Vec<Buf>| writer.append(rows_band(rs42(), row..row + 1), data, false);
     assert_eq!(append(1, vec![aligned(&body[..4 * UNIT])]).await, Err(StoreError::Internal));
     assert_eq!(append(0, vec![aligned(&body[..UNIT])]).await, Err(StoreError::Internal));
     assert_eq!(append(0, Vec::new()).await, Err(StoreError::Internal));
-    writer.append(Band::new(4, 0..4), vec![aligned(&body[..UNIT])]).await.unwrap();
+    writer.append(Band::new(4, 0..4), vec![aligned(&body[..UNIT])], false).await.unwrap();
     assert_eq!(writer.finish(aligned(&[1; 4096])).await, Err(StoreError::Internal), "its last row is not whole");
-    writer.append(Band::new(4, 4..16), vec![aligned(&body[..3 * UNIT])]).await.unwrap();
+    writer.append(Band::new(4, 4..16), vec![aligned(&body[..3 * UNIT])], false).await.unwrap();
     writer.finish(aligned(&[1; 4096])).await.unwrap();
     assert_eq!(append(1, vec![aligned(&body[4 * UNIT..])]).await, Err(StoreError::Internal), "finished");
 }
@@ -294,7 +304,7 @@ async fn a_position_that_never_had_a_row_says_so() {
     let (cluster, row) = (Cluster::new(rs42(), 0), rs42().k() * UNIT);
     let body = Random::new(9).bytes(2 * row);
     let writer = open(&cluster, 1).await;
-    writer.append(rows_band(rs42(), 0..2), rows_of(&body, row, 0..2, row)).await.unwrap();
+    writer.append(rows_band(rs42(), 0..2), rows_of(&body, row, 0..2, row), false).await.unwrap();
     assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 16..32)).await);
     cluster.nodes[2].state().shards.values_mut().for_each(|shard| shard.bytes.truncate(UNIT + 8192));
     assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 16..18)).await, "the rest of the row says nothing of it");
@@ -311,7 +321,7 @@ async fn a_band_counts_as_flushed_only_if_every_position_says_so() {
         [(6, false, true), (5, false, false), (5, true, true)].into_iter().enumerate()
     {
         (0..).zip(&cluster.nodes).for_each(|(number, node)| node.state().is_write_through = number < write_through);
-        assert_eq!(writer.append_with(rows_band(rs42(), at..at + 1), vec![row.clone()], flush).await, Ok(expected));
+        assert_eq!(writer.append(rows_band(rs42(), at..at + 1), vec![row.clone()], flush).await, Ok(expected));
     }
 }
 
@@ -323,7 +333,7 @@ async fn only_large_writes_and_reads_leave_the_worker_of_their_volume() {
         let has_left = || cluster.nodes[0].state().caller != Some(std::thread::current().id());
         for (number, blocks, leaves) in [(1, 1, false), (2, 16, true), (3, 2, true)] {
             let (writer, bytes) = (open(&cluster, number).await, blocks as usize * 4 * 4096);
-            writer.append(Band::new(4, 0..blocks), vec![aligned(&body[..bytes])]).await.unwrap();
+            writer.append(Band::new(4, 0..blocks), vec![aligned(&body[..bytes])], false).await.unwrap();
             assert_eq!(has_left(), leaves, "a write of {bytes} bytes");
         }
         for (bytes, leaves) in [(4096, false), (body.len(), true)] {

@@ -174,7 +174,7 @@ impl Outage {
         // Until the first write, all seals count as those of a takeover.
         let member =
             MemberRef { device: device(0), volume, set: SetId { generation, number: 0 }, incarnation: Incarnation(0) };
-        drop(self.store.append_with(member, segment(1), 0, aligned(&[0; 4096]), false));
+        drop(self.store.append(member, segment(1), 0, aligned(&[0; 4096]), false));
         self.store.choose_pg(segment(1).volume, 1);
     }
 

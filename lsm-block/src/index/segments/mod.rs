@@ -319,15 +319,6 @@ impl Segments {
         is_new
     }
 
-    pub fn set_protection(&mut self, number: u64, protection: Protection) {
-        if protection != Protection::Plain
-            && let Ok(at) = self.position(number)
-        {
-            self.edit(at, |line| line.protection = protection);
-            self.set_encrypted();
-        }
-    }
-
     pub fn set_home(&mut self, home: PoolId, index_pool: Option<PoolId>) {
         (self.home, self.index_pool) = (Some(home), index_pool);
         self.running = self.sum_of_all_lines();

@@ -264,7 +264,7 @@ fn a_forged_root_does_not_panic_whoever_follows_it() {
     let store = MemoryStore::new(MemoryConfig::default());
     let first = index(&store);
     first.apply(&(0..100).map(|block| data(block * 3, block + 1, 1, block as u32)).collect::<Vec<_>>());
-    first.segment_sealed(sealed(1), Vec::new());
+    first.list_segment(sealed(1), &[], Protection::Plain);
     first.freeze();
     let root = now(first.build_checkpoint(2, Upkeep::Due, &mut || name(2))).expect("a checkpoint");
     let body = store.body(root.segment).expect("it is sealed").to_vec();
@@ -287,7 +287,7 @@ fn a_forged_root_does_not_panic_whoever_follows_it() {
             let _ = now(opened.lookup(range, &mut Vec::new()));
             let _ = now(opened.status(range, 100));
             opened.apply(&[data(7, 1000, 3, 0)]);
-            opened.segment_sealed(sealed(3), Vec::new());
+            opened.list_segment(sealed(3), &[], Protection::Plain);
             opened.freeze();
             let _ = now(opened.build_checkpoint(4, Upkeep::Due, &mut || name(4)));
         }

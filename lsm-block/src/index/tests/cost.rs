@@ -30,7 +30,7 @@ impl Costs {
                 data(lba, self.sequence, number, position)
             });
             self.index.apply(&changes.collect::<Vec<_>>());
-            self.index.segment_sealed(sealed(number), Vec::new());
+            self.index.list_segment(sealed(number), &[], Protection::Plain);
         }
     }
 
@@ -38,7 +38,7 @@ impl Costs {
         self.sequence += 1;
         let version = Version { generation: Generation(1), sequence: Sequence(self.sequence) };
         self.index.apply(&[Change::Zero { range, version, number: self.next_number }]);
-        self.index.segment_sealed(sealed(self.next_number), Vec::new());
+        self.index.list_segment(sealed(self.next_number), &[], Protection::Plain);
         self.next_number += 1;
     }
 
@@ -229,7 +229,7 @@ fn a_discard_of_any_size_is_one_entry_and_what_it_covers_is_not_read() {
 fn who_asks_what_is_missing_does_not_hold_up_writes_for_a_look_at_every_segment() {
     let costs = Costs::new();
     for number in 1..50_000 {
-        costs.index.segment_sealed(sealed(number), vec![ShardIndex(2)]);
+        costs.index.list_segment(sealed(number), &[ShardIndex(2)], Protection::Plain);
     }
     let time = |work: &dyn Fn()| {
         let began = std::time::Instant::now();

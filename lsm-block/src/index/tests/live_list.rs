@@ -84,7 +84,7 @@ impl Long {
                 self.index.apply(&[data(lba, sealed.name.number, sealed.name.number, position)]);
                 self.model[lba as usize] = sealed.name.number;
             }
-            self.index.segment_sealed(sealed, Vec::new());
+            self.index.list_segment(sealed, &[], Protection::Plain);
         }
     }
 

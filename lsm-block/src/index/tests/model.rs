@@ -153,7 +153,7 @@ impl World {
             copies.push(Change::Data { lba, version, place });
         }
         if !copies.is_empty() {
-            self.index.segment_sealed(sealed(number), Vec::new());
+            self.index.list_segment(sealed(number), &[], Protection::Plain);
             self.apply(&copies);
         }
     }
@@ -197,7 +197,7 @@ impl World {
     /// Some positions may be missing.
     fn seal_one(&mut self, number: u64) {
         let missing = self.positions();
-        self.index.segment_sealed(sealed(number), missing);
+        self.index.list_segment(sealed(number), &missing, Protection::Plain);
     }
 
     fn positions(&mut self) -> Vec<ShardIndex> {
@@ -292,7 +292,7 @@ impl World {
         }
         for number in numbers {
             self.index.apply(&self.log[&number]);
-            self.index.segment_sealed(sealed(number), Vec::new());
+            self.index.list_segment(sealed(number), &[], Protection::Plain);
         }
         self.sealing.clear();
         self.late.clear();
@@ -463,7 +463,7 @@ fn index_with_runs(store: &MemoryStore) -> Index {
 
 fn checkpoint(index: &Index, changes: &[Change], number: u64) {
     index.apply(changes);
-    index.segment_sealed(sealed(number), Vec::new());
+    index.list_segment(sealed(number), &[], Protection::Plain);
     index.freeze();
     now(index.build_checkpoint(number + 1, Upkeep::Due, &mut || name(number + 1))).expect("a checkpoint");
     index.install();
@@ -500,7 +500,7 @@ fn a_stale_copy_does_not_count_when_the_trees_are_zeroed_as_a_whole() {
     let index = index_with_runs(&MemoryStore::new(MemoryConfig::default()));
     checkpoint(&index, &[data(5, 1, 1, 0), data(900, 2, 1, 1), zeroes(900, 1, 3, 1)], 1);
     index.apply(&[zeroes(0, 10, 4, 3), data(900, 2, 4, 0)]);
-    index.segment_sealed(sealed(4), Vec::new());
+    index.list_segment(sealed(4), &[], Protection::Plain);
     checkpoint(&index, &[], 3);
     let mut found = Vec::new();
     now(index.lookup(BlockRange { start: Lba(900), count: 1 }, &mut found)).expect("a look-up");

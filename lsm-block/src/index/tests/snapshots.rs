@@ -172,9 +172,10 @@ fn a_clone_reads_its_parent_and_deletes_nothing_of_it() {
             let data = |(position, &lba)| Change::Data { lba: Lba(lba), version, place: place(position) };
             own.extend(lbas.iter().map(|&lba| (lba, version)));
             index.apply(&(0..).zip(lbas).map(data).collect::<Vec<_>>());
-            index.segment_sealed(
+            index.list_segment(
                 SealedSegment { name: SegmentName { volume: clone, ..name(number) }, ..sealed(number) },
-                Vec::new(),
+                &[],
+                Protection::Plain,
             );
             index.freeze();
             let border = number + 1;

@@ -293,14 +293,14 @@ pub(super) async fn draft(
 /// Seals blocks whose index entries move to segment `name`.
 pub(super) async fn seal_moved(shared: &Shared, name: SegmentName, mut draft: Draft) -> Result<Copy, VolumeError> {
     draft.encrypt(shared).await?;
-    let (footer, changes) = describe_moved(name, &draft.blocks);
+    let (footer, changes) = describe_moved(name, &draft.blocks, std::mem::take(&mut draft.tags));
     Ok(Copy { changes, ..seal(shared, &footer, draft).await? })
 }
 
 /// Seals a copy or a pack with its footer.
 pub(super) async fn seal(shared: &Shared, footer: &Footer, draft: Draft) -> Result<Copy, VolumeError> {
-    let Draft { blocks, tags, mut body, is_compressed, sources } = draft;
-    let (tail, sealed) = encode_footer(shared, footer, &tags);
+    let Draft { blocks, mut body, is_compressed, sources, .. } = draft;
+    let (tail, sealed) = encode_footer(&shared.buffers, footer);
     body.push(tail);
     let (sealed, body) = match is_compressed {
         // What is compressed stays so: else a copy could take more space than its sources free.
@@ -310,7 +310,7 @@ pub(super) async fn seal(shared: &Shared, footer: &Footer, draft: Draft) -> Resu
     };
     // A pack that has only maps must not count as plain data.
     let has_only_maps = blocks.is_empty() && shared.cipher.is_enabled();
-    let protection = if has_only_maps { Protection::Encrypted } else { Protection::of(footer, &tags) };
+    let protection = if has_only_maps { Protection::Encrypted } else { Protection::of(footer) };
     // Each seal frees its journal for the next one.
     let unsealed_bytes = shared.open.size().1.min(shared.tuning.segment_bytes);
     let holes = shared.store.seal_copy(sealed.name, body, CopyOf { sources, unsealed_bytes }).await?;

@@ -134,6 +134,6 @@ pub(super) async fn pack(
         page_crcs.push(map.crc);
         draft.body.push(shared.buffers.copy_of(&page));
     }
-    let footer = describe_pack(name, &draft.blocks, &page_crcs);
+    let footer = describe_pack(name, &draft.blocks, std::mem::take(&mut draft.tags), &page_crcs);
     Ok(Some(Copy { forwards, ..seal(shared, &footer, draft).await? }))
 }

@@ -6,11 +6,11 @@ use super::close::Journal;
 use super::replay::{self, Replayed};
 use crate::error::VolumeError;
 use crate::segment::footer::footer_bytes;
-use crate::segment::tags::{Protection, Tags, tag_page_bytes};
+use crate::segment::tags::{Protection, tag_page_bytes};
 use crate::segment::{Footer, FooterEntry, RecordHeader};
-use crate::store::Holes;
+use crate::store::{Holes, WantedBy};
 use crate::volume::segments::compression::Decompressor;
-use crate::volume::segments::footers::{self, changes_of, sealed_line};
+use crate::volume::segments::footers::{self, changes_of, encode_footer};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, ErrorKind, MemberState, SealedSegment, SegmentName, crc32c};
@@ -32,11 +32,11 @@ impl Recovery<'_> {
             let reads: Vec<_> = part.iter().map(|sealed| self.read_footer(sealed)).collect();
             let footers = futures::future::try_join_all(reads).await?;
             self.note_step();
-            for (&sealed, (footer, tags)) in part.iter().zip(footers) {
+            for (&sealed, footer) in part.iter().zip(footers) {
                 self.largest_number = self.largest_number.max(sealed.name.number);
                 self.index.apply(&changes_of(&footer));
                 // What was missing at its seal may have been filled since; filling a position that is there changes nothing.
-                self.index.list_segment(*sealed, &sealed.missing(), Protection::of(&footer, &tags));
+                self.index.list_segment(*sealed, &sealed.missing(), Protection::of(&footer));
             }
         }
         let open: BTreeSet<SegmentName> = journal
@@ -53,16 +53,16 @@ impl Recovery<'_> {
             self.largest_number = self.largest_number.max(name.number);
 
             let mut scan = replay::Scan::new(self.config, name, journal.sources(name));
-            while let Some(Replayed { header, tags, data }) = self.next_record(journal, &mut scan).await? {
+            while let Some(Replayed { header, data }) = self.next_record(journal, &mut scan).await? {
                 self.note_step();
                 bands.marks.extend(header.durability.mark);
                 match header.rows {
-                    None => self.keep(&mut resealed, &header, &tags, vec![data]).await?,
+                    None => self.keep(&mut resealed, &header, vec![data]).await?,
                     // The footer of a sealed row segment has told it already.
                     Some(rows) if listed.contains_key(&rows.number) => {}
                     Some(rows) => {
                         self.largest_number = self.largest_number.max(rows.number);
-                        bands.records.push((header, tags, rows));
+                        bands.records.push((header, rows));
                     }
                 }
             }
@@ -74,13 +74,13 @@ impl Recovery<'_> {
         Ok(!listed.is_empty() || self.index.delta_bytes() > 0)
     }
 
-    async fn read_footer(&self, sealed: &SealedSegment) -> Result<(Footer, Tags), VolumeError> {
+    async fn read_footer(&self, sealed: &SealedSegment) -> Result<Footer, VolumeError> {
         let decompressor = Decompressor::new(self.config);
         loop {
-            match footers::read_footer(&decompressor, sealed, footers::Tier::Devices).await {
+            match footers::read_footer(&decompressor, sealed, footers::Tier::Devices, WantedBy::Engine).await {
                 // Fewer than k shards: wait, never skip (C11).
                 Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
-                result => return result.map(|(footer, tags, _)| (footer, tags)),
+                result => return result.map(|(footer, _)| footer),
             }
         }
     }
@@ -90,36 +90,32 @@ impl Recovery<'_> {
         &mut self,
         resealed: &mut Resealer,
         header: &RecordHeader,
-        tags: &Tags,
         data: Vec<Buf>,
     ) -> Result<(), VolumeError> {
         if resealed.would_overflow(header, self.config.tuning.segment_bytes) {
             self.reseal(std::mem::take(resealed)).await?;
         }
-        resealed.push(header, tags, data);
+        resealed.push(header, data);
         Ok(())
     }
 
     /// Seals recovered blocks under this generation, versions kept.
-    pub(super) async fn reseal(&mut self, content: Resealer) -> Result<(), VolumeError> {
-        if content.footer.is_empty() {
+    pub(super) async fn reseal(&mut self, Resealer { mut body, mut footer }: Resealer) -> Result<(), VolumeError> {
+        if footer.entries.is_empty() {
             return Ok(());
         }
-        let name = self.new_name();
-        let footer = Footer { segment: name, entries: content.footer, crcs: content.crcs };
-        let bytes = footer.encode_tagged(&content.tags);
-        let sealed = sealed_line(&footer, &bytes);
-        let mut body = content.body;
-        body.push(self.config.buffers.copy_of(&bytes));
+        footer.segment = self.new_name();
+        let (tail, sealed) = encode_footer(&self.config.buffers, &footer);
+        body.push(tail);
         let Holes(holes) = loop {
-            match self.config.store.seal(name, body.clone()).await {
+            match self.config.store.seal(sealed.name, body.clone()).await {
                 Ok(holes) => break holes,
                 Err(error) => self.wait_to_seal(error.into()).await?,
             }
         };
         self.note_step();
         self.index.apply(&changes_of(&footer));
-        self.index.list_segment(sealed, &holes, Protection::of(&footer, &content.tags));
+        self.index.list_segment(sealed, &holes, Protection::of(&footer));
         Ok(())
     }
 }
@@ -133,25 +129,25 @@ pub(super) fn entries_of(header: &RecordHeader) -> impl Iterator<Item = FooterEn
 #[derive(Default)]
 pub(super) struct Resealer {
     pub body: Vec<Buf>,
-    pub footer: Vec<FooterEntry>,
-    pub crcs: Vec<xsan_types::Crc32c>,
-    pub tags: Tags,
+    /// It has no name yet.
+    pub footer: Footer,
 }
 
 impl Resealer {
     fn would_overflow(&self, header: &RecordHeader, segment_bytes: u64) -> bool {
-        let blocks = self.crcs.len() + header.crcs.len();
-        let tags = if self.tags.is_empty() { 0 } else { tag_page_bytes(blocks) };
-        let footer = (footer_bytes(self.footer.len() + header.entries.len(), blocks) + tags) as u64;
-        !self.footer.is_empty() && blocks as u64 * BLOCK_BYTES + footer > segment_bytes
+        let Footer { entries, crcs, tags, .. } = &self.footer;
+        let blocks = crcs.len() + header.crcs.len();
+        let tags = if tags.is_empty() { 0 } else { tag_page_bytes(blocks) };
+        let footer = (footer_bytes(entries.len() + header.entries.len(), blocks) + tags) as u64;
+        !entries.is_empty() && blocks as u64 * BLOCK_BYTES + footer > segment_bytes
     }
 
-    fn push(&mut self, header: &RecordHeader, tags: &Tags, data: Vec<Buf>) {
+    fn push(&mut self, header: &RecordHeader, data: Vec<Buf>) {
         let blocks = data.iter().flat_map(|piece| piece.chunks(BLOCK_BYTES as usize));
         debug_assert!(blocks.map(crc32c).eq(header.crcs.iter().copied()));
         self.body.extend(data.into_iter().filter(|piece| !piece.is_empty()));
-        self.tags.insert(self.crcs.len() as u32.., tags);
-        self.crcs.extend_from_slice(&header.crcs);
-        self.footer.extend(entries_of(header));
+        self.footer.tags.insert(self.footer.crcs.len() as u32.., &header.tags);
+        self.footer.crcs.extend_from_slice(&header.crcs);
+        self.footer.entries.extend(entries_of(header));
     }
 }

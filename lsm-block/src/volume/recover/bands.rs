@@ -17,7 +17,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange, ErrorKind, SegmentName};
 /// What the journal says about unsealed rows. They are read last, because a mark follows the records that it covers.
 #[derive(Default)]
 pub(super) struct Bands {
-    pub records: Vec<(RecordHeader, Tags, RowsRef)>,
+    pub records: Vec<(RecordHeader, RowsRef)>,
     pub marks: Vec<FlushMark>,
 }
 
@@ -47,17 +47,17 @@ impl Recovery<'_> {
     ) -> Result<(), VolumeError> {
         let (mut lost, mut doubtful) = (Vec::new(), Vec::new());
         // The newest first: it may supersede older ones.
-        for (header, tags, rows) in bands.records.iter().rev() {
+        for (header, rows) in bands.records.iter().rev() {
             while !self.is_superseded(header) {
                 match self.read_band(header, *rows, &bands.marks, is_intact).await? {
-                    Found::Blocks(data) => self.keep(&mut resealed, header, tags, data).await?,
+                    Found::Blocks(data) => self.keep(&mut resealed, header, data).await?,
                     Found::Absent => {}
                     Found::Doubtful => doubtful.push(header),
                     Found::Lost(rows, blocks) => {
-                        lost.extend((0..).zip(blocks).map(|(at, block)| (rows, block, tags.get(at))))
+                        lost.extend((0..).zip(blocks).map(|(at, block)| (rows, block, header.tags.get(at))))
                     }
                     Found::Unreachable(why) => {
-                        if resealed.footer.is_empty() {
+                        if resealed.footer.entries.is_empty() {
                             self.wait(why.to_string()).await?;
                         }
                         // What was read so far may supersede it, but only the index can tell.
@@ -147,13 +147,11 @@ impl Recovery<'_> {
             }
             let name = self.new_name();
             if !lost.is_empty() {
-                self.index.apply(&list_as_lost(&self.index, &*self.config.store, name, &lost));
-                if some.iter().all(|(.., tag)| !tag.is_plain()) {
-                    self.index.set_protection(name.number, Protection::Encrypted);
-                }
+                let is_encrypted = some.iter().all(|(.., tag)| !tag.is_plain());
+                let protection = if is_encrypted { Protection::Encrypted } else { Protection::Plain };
+                self.index.apply(&list_as_lost(&self.index, &*self.config.store, name, &lost, protection));
             }
-            let (Footer { entries, crcs, .. }, _) = describe_moved(name, &left);
-            self.reseal(Resealer { body, footer: entries, crcs, tags }).await?;
+            self.reseal(Resealer { body, footer: describe_moved(name, &left, tags).0 }).await?;
         }
         Ok(())
     }

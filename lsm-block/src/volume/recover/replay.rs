@@ -2,7 +2,6 @@
 //! ends where none has. The other members stand in for a member's bad sectors.
 
 use crate::error::VolumeError;
-use crate::segment::tags::Tags;
 use crate::segment::{RecordError, RecordHeader};
 use crate::store::StoreError;
 use crate::volume::VolumeConfig;
@@ -28,7 +27,6 @@ pub struct Source {
 /// A verified record.
 pub struct Replayed {
     pub header: RecordHeader,
-    pub tags: Tags,
     /// Its inline blocks; empty for rows.
     pub data: Buf,
 }
@@ -144,7 +142,7 @@ impl<'a> Scan<'a> {
         let Some(first) = self.patched(source, self.offset, SECTOR_BYTES).await? else { return Ok(None) };
         let Some(header_bytes) = RecordHeader::peek_header_bytes(&first) else { return Ok(None) };
         let Some(header) = self.patched(source, self.offset, header_bytes as u64).await? else { return Ok(None) };
-        let (header, tags) = match RecordHeader::parse_tagged(&header, self.segment, self.offset) {
+        let header = match RecordHeader::parse(&header, self.segment, self.offset) {
             Ok(parsed) => parsed,
             Err(RecordError::Absent) => return Ok(None),
             Err(error @ RecordError::Version(_)) => {
@@ -155,11 +153,11 @@ impl<'a> Scan<'a> {
         let start = self.offset + u64::from(header.header_bytes);
         let length = u64::from(header.inline_blocks()) * BLOCK_BYTES;
         if length == 0 {
-            return Ok(Some(Replayed { header, tags, data: Buf::new() }));
+            return Ok(Some(Replayed { header, data: Buf::new() }));
         }
         let Some(data) = self.patched(source, start, length).await? else { return Ok(None) };
         let whole = data.chunks(BLOCK_BYTES as usize).zip(&header.crcs).all(|(block, &crc)| crc32c(block) == crc);
-        Ok(whole.then_some(Replayed { header, tags, data }))
+        Ok(whole.then_some(Replayed { header, data }))
     }
 
     /// Bytes of a source. With `may_patch`, the sectors that it cannot read come from the next source that can. The caller verifies them.

@@ -1,6 +1,7 @@
 //! Rows that were not sealed when too many disks were lost (docs/design/writes.md#lost-rows). Reading their blocks must fail.
 
 use crate::index::{Change, Index};
+use crate::segment::tags::{Protection, Tags};
 use crate::store::{SegmentRead, SegmentStore, StoreError, StoreResult, WantedBy};
 use crate::volume::segments::footers::{BlockRef, describe_moved, sealed_line};
 use xsan_env::Buf;
@@ -30,10 +31,16 @@ impl OpenRows {
 }
 
 /// Lists a segment that has these blocks and no shards: it is lost like any other. Answers the changes that move them there.
-pub fn list_as_lost(index: &Index, store: &dyn SegmentStore, name: SegmentName, blocks: &[BlockRef]) -> Vec<Change> {
+pub fn list_as_lost(
+    index: &Index,
+    store: &dyn SegmentStore,
+    name: SegmentName,
+    blocks: &[BlockRef],
+    protection: Protection,
+) -> Vec<Change> {
     tracing::error!(segment = %name, blocks = blocks.len(), "too few shards of an open segment remain: its data is lost");
-    let (footer, changes) = describe_moved(name, blocks);
-    let holes = (0..).take(store.positions(name.pg).len()).map(ShardIndex).collect();
-    index.segment_sealed(sealed_line(&footer, &footer.encode()), holes);
+    let (footer, changes) = describe_moved(name, blocks, Tags::default());
+    let holes: Vec<_> = (0..).take(store.positions(name.pg).len()).map(ShardIndex).collect();
+    index.list_segment(sealed_line(&footer, &footer.encode()), &holes, protection);
     changes
 }

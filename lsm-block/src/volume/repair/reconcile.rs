@@ -306,7 +306,7 @@ impl Reconciler {
         let (needed, replaced): (Vec<StandIn>, Vec<StandIn>) = stand_ins.into_iter().partition(is_needed);
         // A root cannot record the holes of its own segment. Its stand-ins show them.
         let holes: BTreeSet<ShardIndex> = missing.iter().copied().chain(needed.iter().map(|one| one.index)).collect();
-        shared.store.note_degraded(sealed, Holes(holes.into_iter().collect()), needed);
+        shared.store.note_holes(sealed, Holes(holes.into_iter().collect()), needed);
         replaced.iter().map(|one| stand_ins::id_of(name, one.index).segment).collect()
     }
 

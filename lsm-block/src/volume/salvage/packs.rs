@@ -29,8 +29,8 @@ pub async fn find_packs(config: &VolumeConfig) -> Result<FoundPacks, VolumeError
     for some in segments.chunks(FOOTERS_AT_ONCE) {
         let reads: Vec<_> = some.iter().map(|&(name, shard_bytes)| reader.identify(name, shard_bytes)).collect();
         for kind in try_join_all(reads).await? {
-            if let Kind::Data(sealed, footer, protection) = kind {
-                add_members(&reader, sealed, &footer, protection, &mut found).await?;
+            if let Kind::Data(sealed, footer) = kind {
+                add_members(&reader, sealed, &footer, &mut found).await?;
             }
         }
     }
@@ -41,9 +41,9 @@ async fn add_members(
     reader: &Reader<'_>,
     sealed: SealedSegment,
     footer: &Footer,
-    protection: Protection,
     found: &mut FoundPacks,
 ) -> Result<(), VolumeError> {
+    let protection = Protection::of(footer);
     // No guest data lies at unused positions. Those at the end of a row segment hold zeroes.
     let pages = footer.entries.last().filter(|entry| entry.kind == EntryKind::Unused).map_or(0, |entry| entry.count);
     for (position, &crc) in footer.crcs.iter().enumerate().skip(footer.crcs.len() - pages as usize) {

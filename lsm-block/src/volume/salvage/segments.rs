@@ -4,8 +4,6 @@ use crate::error::VolumeError;
 use crate::index::begins_index_segment;
 use crate::segment::Footer;
 use crate::segment::compressed::{Table, page_crc};
-use crate::segment::footer::FOOTER_MAGIC;
-use crate::segment::tags::Protection;
 use crate::store::{Check, SegmentRead, WantedBy};
 use crate::volume::VolumeConfig;
 use crate::volume::segments::compression::Decompressor;
@@ -37,7 +35,7 @@ impl Stored {
 
 /// What a segment turns out to be.
 pub(super) enum Kind {
-    Data(SealedSegment, Footer, Protection),
+    Data(SealedSegment, Footer),
     Index,
     Unreadable,
 }
@@ -92,20 +90,14 @@ impl<'a> Reader<'a> {
         self.unless_lost(|| self.decompressor.read(read.clone(), stored.is_compressed)).await
     }
 
-    pub async fn footer(&self, sealed: &SealedSegment) -> Result<Option<(Footer, Protection)>, VolumeError> {
-        let read = self.unless_lost(|| footers::read_footer(&self.decompressor, sealed, footers::Tier::Either)).await?;
-        Ok(read.map(|(footer, tags, _)| {
-            let protection = Protection::of(&footer, &tags);
-            (footer, protection)
-        }))
+    pub async fn footer(&self, sealed: &SealedSegment) -> Result<Option<Footer>, VolumeError> {
+        let read = || footers::read_footer(&self.decompressor, sealed, footers::Tier::Either, WantedBy::Engine);
+        Ok(self.unless_lost(read).await?.map(|(footer, _)| footer))
     }
 
     /// A segment that a checkpoint or a manifest describes.
     pub async fn described(&self, sealed: SealedSegment) -> Result<Kind, VolumeError> {
-        Ok(self
-            .footer(&sealed)
-            .await?
-            .map_or(Kind::Unreadable, |(footer, protection)| Kind::Data(sealed, footer, protection)))
+        Ok(self.footer(&sealed).await?.map_or(Kind::Unreadable, |footer| Kind::Data(sealed, footer)))
     }
 
     /// A segment that nothing describes.
@@ -149,11 +141,7 @@ impl<'a> Reader<'a> {
 
 /// `last` is the last block of the plain segment. Its trailer gives the length of the footer (docs/format/segment.md).
 fn describe(raw: Stored, plain_bytes: u64, last: &[u8]) -> Option<SealedSegment> {
-    let (length, rest) = last.last_chunk::<12>()?.split_first_chunk::<4>()?;
-    let length = u64::from(u32::from_le_bytes(*length));
-    if !rest.starts_with(&FOOTER_MAGIC.to_le_bytes()) || length == 0 || !length.is_multiple_of(BLOCK_BYTES) {
-        return None;
-    }
+    let length = Some(Footer::length_at_end(last)? as u64).filter(|it| *it > 0 && it.is_multiple_of(BLOCK_BYTES))?;
     // A footer ends with its own CRC, and all such bytes have the same CRC. So the store can verify it.
     let footer_crc = crc32c(&crc32c(&[]).0.to_le_bytes());
     let footer_offset = plain_bytes.checked_sub(length)?;

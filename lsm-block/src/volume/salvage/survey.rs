@@ -55,7 +55,7 @@ impl Source {
     /// `None`: the footer cannot be read any more.
     pub async fn changes(&self, reader: &Reader<'_>) -> Result<Option<Vec<Change>>, VolumeError> {
         Ok(match &self.content {
-            Content::Segment(sealed, _) => reader.footer(sealed).await?.map(|(footer, _)| changes_of(&footer)),
+            Content::Segment(sealed, _) => reader.footer(sealed).await?.map(|footer| changes_of(&footer)),
             Content::Inline(.., changes) | Content::Rows(.., changes) => Some(changes.clone()),
         })
     }
@@ -291,12 +291,8 @@ impl Survey {
         let (header, generation) = (&record.header, record.header.segment.generation);
         let mut changes = changes_of(&footer_of_record(header));
         let Some(rows) = header.rows else {
-            let blocks = self.count(&changes);
-            self.sources.push(Source {
-                content: Content::Inline(record.data, record.tags, changes),
-                generation,
-                blocks,
-            });
+            let (blocks, tags) = (self.count(&changes), record.header.tags);
+            self.sources.push(Source { content: Content::Inline(record.data, tags, changes), generation, blocks });
             return Ok(());
         };
         let name = SegmentName { number: rows.number, pg: rows.pg, ..header.segment };
@@ -324,8 +320,8 @@ impl Survey {
             Change::Zero { .. } => None,
         });
         places.zip(band.positions()).for_each(|(place, position)| place.position = position);
-        let blocks = self.count(&changes);
-        self.sources.push(Source { content: Content::Rows(stored, band, record.tags, changes), generation, blocks });
+        let (blocks, tags) = (self.count(&changes), record.header.tags);
+        self.sources.push(Source { content: Content::Rows(stored, band, tags, changes), generation, blocks });
         Ok(())
     }
 
@@ -367,13 +363,10 @@ impl Survey {
             let reads: Vec<_> = some.iter().map(|(name, known)| examine(reader, *name, known)).collect();
             for (&(name, _), kind) in some.iter().zip(try_join_all(reads).await?) {
                 match kind {
-                    Kind::Data(sealed, footer, protection) => {
+                    Kind::Data(sealed, footer) => {
                         let blocks = self.count(&changes_of(&footer));
-                        self.sources.push(Source {
-                            content: Content::Segment(sealed, protection),
-                            generation: name.generation,
-                            blocks,
-                        });
+                        let content = Content::Segment(sealed, Protection::of(&footer));
+                        self.sources.push(Source { content, generation: name.generation, blocks });
                     }
                     Kind::Index => {
                         let is_after_root =

@@ -6,9 +6,8 @@ use crate::index::{Change, Place};
 use crate::segment::tags::Tags;
 use crate::segment::{Entry, EntryKind, Footer, FooterEntry, FooterError, RecordHeader};
 use crate::store::{SegmentRead, WantedBy};
-use crate::volume::shared::Shared;
 use std::sync::Arc;
-use xsan_env::Buf;
+use xsan_env::{Buf, BufPool};
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Generation, Lba, SealedSegment, SegmentName, Version, crc32c};
 
 /// A version of a block, and its current place.
@@ -30,16 +29,15 @@ impl BlockRef {
 }
 
 /// The footer of segment `name` that will hold these blocks in this order, versions kept, and what it changes in the index.
-pub fn describe_moved(name: SegmentName, blocks: &[BlockRef]) -> (Footer, Vec<Change>) {
-    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(blocks.len()) };
-    blocks.iter().for_each(|block| push_block(&mut footer, block));
+pub fn describe_moved(name: SegmentName, blocks: &[BlockRef], tags: Tags) -> (Footer, Vec<Change>) {
+    let footer = describe_pack(name, blocks, tags, &[]);
     let changes = changes_of(&footer);
     (footer, changes)
 }
 
 /// The footer of a pack: the blocks, and then the pages of maps with these checksums.
-pub fn describe_pack(name: SegmentName, blocks: &[BlockRef], pages: &[Crc32c]) -> Footer {
-    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(blocks.len()) };
+pub fn describe_pack(name: SegmentName, blocks: &[BlockRef], tags: Tags, pages: &[Crc32c]) -> Footer {
+    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(blocks.len()), tags };
     blocks.iter().for_each(|block| push_block(&mut footer, block));
     leave_unused(&mut footer, (blocks.len() + pages.len()) as u32);
     footer.crcs[blocks.len()..].copy_from_slice(pages);
@@ -48,8 +46,8 @@ pub fn describe_pack(name: SegmentName, blocks: &[BlockRef], pages: &[Crc32c]) -
 
 /// The footer of a row segment of so many `positions`. The blocks stay where they are, and come in that order.
 /// Zeroes lie between them.
-pub fn describe_rows(name: SegmentName, blocks: &[BlockRef], positions: u32) -> Footer {
-    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(positions as usize) };
+pub fn describe_rows(name: SegmentName, blocks: &[BlockRef], tags: Tags, positions: u32) -> Footer {
+    let mut footer = Footer { segment: name, entries: Vec::new(), crcs: Vec::with_capacity(positions as usize), tags };
     for block in blocks {
         leave_unused(&mut footer, block.place.position);
         push_block(&mut footer, block);
@@ -71,7 +69,7 @@ pub fn footer_entries(entries: &[Entry], generation: Generation) -> impl Iterato
 /// Describes the writes of a record as if its blocks began at position 0 of its segment.
 pub fn footer_of_record(header: &RecordHeader) -> Footer {
     let entries = footer_entries(&header.entries, header.segment.generation).collect();
-    Footer { segment: header.segment, entries, crcs: header.crcs.clone() }
+    Footer { segment: header.segment, entries, crcs: header.crcs.clone(), tags: header.tags.clone() }
 }
 
 fn push_block(footer: &mut Footer, &BlockRef { lba, version, place }: &BlockRef) {
@@ -102,10 +100,10 @@ pub fn newest_by_address(footer: &Footer) -> Vec<BlockRef> {
 }
 
 /// The footer's bytes and the manifest line of a segment whose blocks it describes.
-pub fn encode_footer(shared: &Shared, footer: &Footer, tags: &Tags) -> (Buf, SealedSegment) {
-    let bytes = footer.encode_tagged(tags);
+pub fn encode_footer(buffers: &BufPool, footer: &Footer) -> (Buf, SealedSegment) {
+    let bytes = footer.encode();
     let sealed = sealed_line(footer, &bytes);
-    (shared.buffers.copy_of(&bytes), sealed)
+    (buffers.copy_of(&bytes), sealed)
 }
 
 /// The manifest line of a segment with this footer.
@@ -128,22 +126,13 @@ pub enum Tier {
     Cold,
 }
 
-/// Reads the footer of a sealed segment, its tags, and its bytes. Nothing is waited for.
+/// Reads the footer of a sealed segment, and its bytes. Nothing is waited for.
 pub async fn read_footer(
     decompressor: &Arc<Decompressor>,
     sealed: &SealedSegment,
     tier: Tier,
-) -> Result<(Footer, Tags, Buf), VolumeError> {
-    read_footer_for(WantedBy::Engine, decompressor, sealed, tier).await
-}
-
-/// As [`read_footer`], on behalf of `wanted_by`.
-pub async fn read_footer_for(
     wanted_by: WantedBy,
-    decompressor: &Arc<Decompressor>,
-    sealed: &SealedSegment,
-    tier: Tier,
-) -> Result<(Footer, Tags, Buf), VolumeError> {
+) -> Result<(Footer, Buf), VolumeError> {
     let wrong = |error| VolumeError::Footer { segment: sealed.name, error };
     let length = u32::try_from(sealed.bytes.saturating_sub(sealed.footer_offset));
     let length = length.map_err(|_| wrong(FooterError::Damaged))?;
@@ -153,10 +142,10 @@ pub async fn read_footer_for(
         true => decompressor.read_rest(&read).await?,
         false => decompressor.read(read, false).await?,
     };
-    let (footer, tags) = Footer::decode_tagged(&bytes, sealed.name).map_err(wrong)?;
+    let footer = Footer::decode(&bytes, sealed.name).map_err(wrong)?;
     // The blocks that it describes lie before it: nobody reads beyond the segment because of it.
     let lies_behind = footer.crcs.len() as u64 * BLOCK_BYTES <= sealed.footer_offset;
-    if lies_behind { Ok((footer, tags, bytes)) } else { Err(wrong(FooterError::Damaged)) }
+    if lies_behind { Ok((footer, bytes)) } else { Err(wrong(FooterError::Damaged)) }
 }
 
 /// Index changes that a footer stands for.

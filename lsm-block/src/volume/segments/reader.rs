@@ -340,9 +340,14 @@ impl SegmentReader {
             Some(known) => known,
             None => {
                 let tier = if location.is_cold { Tier::Cold } else { Tier::Either };
-                let (footer, tags, _) = read_footer(&self.decompressor, &location.stored, tier).await?;
+                let (footer, _) = read_footer(&self.decompressor, &location.stored, tier, WantedBy::Engine).await?;
                 let blocks = changes_of(&footer).into_iter().filter_map(BlockRef::of).collect();
-                Arc::new(Description { name: footer.segment, crcs: footer.crcs.into(), tags: Arc::new(tags), blocks })
+                Arc::new(Description {
+                    name: footer.segment,
+                    crcs: footer.crcs.into(),
+                    tags: footer.tags.into(),
+                    blocks,
+                })
             }
         };
         let how = Blocks { position: 0, crcs: Vec::new(), wanted_by: WantedBy::Background, is_thorough: true };

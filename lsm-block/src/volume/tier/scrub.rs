@@ -5,7 +5,7 @@ use crate::error::VolumeError;
 use crate::store::{SegmentRead, SegmentStore, WantedBy, Work};
 use crate::volume::VolumeConfig;
 use crate::volume::segments::compression::Decompressor;
-use crate::volume::segments::footers::{Tier, read_footer_for};
+use crate::volume::segments::footers::{Tier, read_footer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ impl ColdSegments {
             samples.into_iter().flatten().map(|it| (it.name, *it)).collect();
         let mut unreadable = Vec::new();
         for (name, sealed) in samples {
-            let footer = read_footer_for(WantedBy::Background, &self.decompressor, sealed, Tier::Cold).await;
+            let footer = read_footer(&self.decompressor, sealed, Tier::Cold, WantedBy::Background).await;
             unreadable.extend(footer.is_err().then_some(name));
         }
         unreadable
@@ -74,7 +74,7 @@ impl ColdSegments {
     pub async fn check(&self, sealed: &SealedSegment) -> Result<Option<Range<u32>>, VolumeError> {
         // A permit is not held while the bucket is read: a bucket that hangs must not delay repairs.
         drop(self.store.turn(Work::Scrub).await);
-        let footer = match read_footer_for(WantedBy::Background, &self.decompressor, sealed, Tier::Cold).await {
+        let footer = match read_footer(&self.decompressor, sealed, Tier::Cold, WantedBy::Background).await {
             Ok((footer, ..)) => footer,
             Err(error) if error.kind() == ErrorKind::Corrupt => return Ok(Some(0..sealed.blocks() as u32)),
             Err(error) => return Err(error),

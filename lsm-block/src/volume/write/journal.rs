@@ -1,8 +1,8 @@
 //! The state of unsealed segments, and of the batches in flight.
 
 use crate::index::Change;
-use crate::segment::tags::{Protection, Tags};
-use crate::segment::{Band, Entry, FlushMark, FooterEntry};
+use crate::segment::tags::Protection;
+use crate::segment::{Band, FlushMark, FooterEntry, RecordHeader};
 use crate::store::{Holes, RowWriter};
 use crate::volume::request::Done;
 use crate::volume::segments::footers::BlockRef;
@@ -16,7 +16,6 @@ use xsan_types::{Appended, BLOCK_BYTES, Crc32c, SealedSegment, SegmentName};
 const SMALL_BLOCKS: u32 = 16;
 
 /// How far a segment is on its way from open to sealed (P6).
-#[derive(Clone)]
 pub(super) enum Stage {
     /// Takes records, or waits until all of them are acknowledged.
     Open,
@@ -24,14 +23,21 @@ pub(super) enum Stage {
     Sealing,
     /// All shards are there and flushed; the members enter the name in their manifests.
     Manifest {
-        sealed: SealedSegment,
-        holes: Holes,
-        protection: Protection,
-        /// Index changes of blocks that stand elsewhere now (rows that failed); applied when the name counts.
-        changes: Vec<Change>,
+        written: Written,
         /// Members that have answered, of the current set.
         answered: usize,
     },
+}
+
+/// A segment whose shards are written.
+pub struct Written {
+    pub sealed: SealedSegment,
+    pub holes: Holes,
+    pub protection: Protection,
+    /// Where its blocks stand now, if that is not where they stood. They are applied when the name counts.
+    pub changes: Vec<Change>,
+    /// Blocks of rows that were lost before (docs/design/writes.md#limits). It has zeroes in their place, which fail their checksums.
+    pub lost: Vec<BlockRef>,
 }
 
 /// An unsealed journal segment.
@@ -123,8 +129,6 @@ pub(super) struct RowSegment {
     pub acknowledged_blocks: u32,
     /// So many of the first changes are flushed on every position.
     pub flushed: usize,
-    /// Blocks that could not be written elsewhere (docs/design/writes.md#limits).
-    pub lost: Vec<BlockRef>,
     /// Its bands of small writes. Devices that lose power may forget them, and the owner must not.
     pub held: MemoryCharge,
     /// Memory for the next of those bands.
@@ -145,7 +149,7 @@ impl RowSegment {
 
     /// Whether its content was sealed under another name.
     pub(super) fn failed_over(&self) -> bool {
-        matches!(&self.stage, Stage::Manifest { sealed, .. } if sealed.name != self.name)
+        matches!(&self.stage, Stage::Manifest { written, .. } if written.sealed.name != self.name)
     }
 
     pub(super) fn can_seal(&self) -> bool {
@@ -161,10 +165,8 @@ pub(super) struct BatchRows {
     pub band: Band,
     /// The blocks as guests wrote them, concatenated; kept until acknowledged so that they can be written elsewhere.
     pub pieces: Vec<Buf>,
-    /// What its record lists.
-    pub entries: Vec<Entry>,
-    pub crcs: Vec<Crc32c>,
-    pub tags: Tags,
+    /// Its record, until that is appended.
+    pub header: RecordHeader,
     /// All k+m positions have them.
     pub is_written: bool,
     /// They have also flushed them, so the record carries the flush mark.

@@ -52,11 +52,10 @@ use commits::CommitPredictor;
 use edges::Base;
 use evacuation::Evacuation;
 use flush::Flushing;
-use journal::{Batch, RowSegment, Segment};
+use journal::{Batch, RowSegment, Segment, Written};
 use lifetime::Stream;
 use path_selector::PathSelector;
 use row_flush::RowFlush;
-use seal::Written;
 use set_change::SetChanges;
 use space::SpaceWait;
 use stall::Stall;
@@ -482,7 +481,7 @@ impl Writer {
         self.manifest.retain(|sealed| sealed.name.number >= border);
         for member in &self.set.members {
             // Entries that remain are only read again by recovery.
-            self.cx.best_effort(self.shared.store.trim_manifest(member.at, border, Vec::new()));
+            self.cx.best_effort(self.shared.store.trim_manifest(member.at, border));
         }
     }
 

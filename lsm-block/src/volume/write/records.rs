@@ -10,9 +10,9 @@ use crate::encryption::Encryptor;
 use crate::index::{Change, Place};
 use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::footer::footer_bytes;
-use crate::segment::record::{header_bytes, tagged_header_bytes};
+use crate::segment::record::header_bytes;
 use crate::segment::tags::Tags;
-use crate::segment::{Band, Durability, Entry, FlushMark, RecordBuilder, RowsRef};
+use crate::segment::{Band, Durability, Entry, FlushMark, RecordHeader, RowsRef};
 use crate::volume::context::Event;
 use crate::volume::request::Done;
 use crate::volume::segments::footers::footer_entries;
@@ -27,14 +27,6 @@ use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version, crc
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// Memory of an open segment grows in chunks of this size.
 const CHUNK_BYTES: usize = 1 << 20;
-
-/// What a record carries besides its entries.
-enum Payload {
-    /// The memory of the record, with its blocks in place.
-    Inline(BufMut),
-    Rows(RowsRef, Option<FlushMark>),
-    Mark(FlushMark),
-}
 
 impl Writer {
     /// Lays the extents out as records and sends them; the last one carries the requests.
@@ -100,7 +92,7 @@ impl Writer {
         let crcs: Vec<Crc32c> = stored.iter().flat_map(|piece| piece.chunks(BLOCK)).map(crc32c).collect();
         let (entries, changes) = describe(&extents, self.shared.generation, number, band.positions(), &crcs);
         let rows = self.row_segments.get_mut(&number).expect("the open row segment");
-        let writer = Arc::clone(&rows.writer);
+        let (writer, pg) = (Arc::clone(&rows.writer), rows.name.pg);
         rows.pending += 1;
         rows.last = band;
         rows.held.add(if is_kept { crcs.len() * BLOCK } else { 0 });
@@ -108,24 +100,16 @@ impl Writer {
         count(&self.shared.counters.row_bytes, crcs.len() as u64 * BLOCK_BYTES);
         count(&self.shared.counters.hot_bytes, u64::from(stream == Stream::Hot) * crcs.len() as u64 * BLOCK_BYTES);
         self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
-        let append = writer.append_with(band, stored, flush);
+        let append = writer.append(band, stored, flush);
         let id = self.next_batch;
         self.cx.push(async move { Event::Write(WriteEvent::RowsWritten { batch: id, result: append.await }) });
         // The segment is chosen now, so that the batch stays on its side of a checkpoint's cut.
         let journal = self.segment_for_rows(number, entries.len());
-        let extent = BatchRows {
-            number,
-            band,
-            pieces,
-            entries,
-            crcs,
-            tags,
-            is_written: false,
-            is_flushed: false,
-            flush,
-            is_large: !is_kept,
-        };
-        self.push_batch(journal, None, changes, Some(extent));
+        let rows = RowsRef { number, pg, first_block: band.first_block(), is_whole_rows: band.is_whole_rows() };
+        let header = RecordHeader { rows: Some(rows), entries, crcs, tags, ..RecordHeader::default() };
+        let rows =
+            BatchRows { number, band, pieces, header, is_written: false, is_flushed: false, flush, is_large: !is_kept };
+        self.push_batch(journal, None, changes, Some(rows));
     }
 
     /// Appends, in order, the records of bands that all k+m positions have stored. Such a record proves that its rows were complete (P9).
@@ -136,17 +120,10 @@ impl Writer {
             if !rows.is_written {
                 return;
             }
-            let (entries, crcs) = (std::mem::take(&mut rows.entries), std::mem::take(&mut rows.crcs));
-            let tags = std::mem::take(&mut rows.tags);
-            let reference = RowsRef {
-                number: rows.number,
-                pg: self.row_segments[&rows.number].name.pg,
-                first_block: rows.band.first_block(),
-                is_whole_rows: rows.band.is_whole_rows(),
-            };
-            let (number, payload, flush) =
-                (batch.number, Payload::Rows(reference, rows.mark()), rows.flush && rows.is_flushed);
-            self.in_flight[index].end = Some(self.append_record(number, &entries, &crcs, &tags, payload, flush));
+            let (number, mut header, flush) =
+                (batch.number, std::mem::take(&mut rows.header), rows.flush && rows.is_flushed);
+            header.durability.mark = rows.mark();
+            self.in_flight[index].end = Some(self.append_header(number, header, flush));
         }
     }
 
@@ -156,7 +133,8 @@ impl Writer {
         self.segments.get_mut(&number).expect("current segment").pending += 1;
         // The next flush of rows begins when the members have answered. It should overlap their flush.
         let flush = self.flushing.before_rows.is_empty();
-        (number, self.append_record(number, &[], &[], &Tags::default(), Payload::Mark(mark), flush))
+        let durability = Durability { mark: Some(mark), ..Durability::default() };
+        (number, self.append_header(number, RecordHeader { durability, ..RecordHeader::default() }, flush))
     }
 
     /// The journal segment for a record about the row segment `rows`. It is not sealed before that one.
@@ -196,7 +174,7 @@ impl Writer {
         let segment = self.current_segment();
         let (number, first_block) = (segment.name.number, segment.blocks);
         let encryptor = self.shared.cipher.encryptor(blocks as u16);
-        let header = self.header_bytes(extents.len(), blocks, false, encryptor.is_some());
+        let header = header_bytes(extents.len(), blocks, false, encryptor.is_some(), self.sector);
         let mut memory = self.record_memory(number, header + blocks * BLOCK);
         copy_together(data_of(extents), &mut memory[header..]);
         let compresses = self.shared.compresses();
@@ -204,14 +182,10 @@ impl Writer {
         let crcs: Vec<Crc32c> = memory[header..].chunks(BLOCK).map(crc32c).collect();
         let (entries, changes) = describe(extents, self.shared.generation, number, first_block.., &crcs);
         self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
-        let end =
-            self.append_record(number, &entries, &crcs, &tags.unwrap_or_default(), Payload::Inline(memory), flush);
+        let (header_bytes, tags) = (header as u32, tags.unwrap_or_default());
+        let header = RecordHeader { header_bytes, entries, crcs, tags, ..RecordHeader::default() };
+        let end = self.append_record(number, header, memory, flush);
         self.push_batch(number, Some(end), changes, None);
-    }
-
-    fn header_bytes(&self, entries: usize, blocks: usize, has_rows: bool, has_tags: bool) -> usize {
-        let bytes = if has_tags { tagged_header_bytes } else { header_bytes };
-        bytes(entries, blocks, has_rows, self.sector)
     }
 
     fn record_memory(&mut self, number: u64, bytes: usize) -> BufMut {
@@ -222,41 +196,34 @@ impl Writer {
         }
     }
 
-    /// Writes one record into the memory of segment `number` and appends it to every member. Returns its end.
-    fn append_record(
-        &mut self,
-        number: u64,
-        entries: &[Entry],
-        crcs: &[Crc32c],
-        tags: &Tags,
-        payload: Payload,
-        flush: bool,
-    ) -> u64 {
-        let header =
-            self.header_bytes(entries.len(), crcs.len(), matches!(payload, Payload::Rows(..)), !tags.is_empty());
-        let (mut memory, rows, mark) = match payload {
-            Payload::Inline(memory) => (memory, None, None),
-            Payload::Rows(rows, mark) => (self.record_memory(number, header), Some(rows), mark),
-            Payload::Mark(mark) => (self.record_memory(number, header), None, Some(mark)),
-        };
+    /// Appends a record that has no inline blocks. Returns its end.
+    fn append_header(&mut self, number: u64, header: RecordHeader, flush: bool) -> u64 {
+        let RecordHeader { entries, crcs, rows, tags, .. } = &header;
+        let bytes = header_bytes(entries.len(), crcs.len(), rows.is_some(), !tags.is_empty(), self.sector);
+        let memory = self.record_memory(number, bytes);
+        self.append_record(number, RecordHeader { header_bytes: bytes as u32, ..header }, memory, flush)
+    }
+
+    /// Places a record at the end of segment `number`, and appends it to every member. `memory` has its inline blocks already.
+    /// Returns its end.
+    fn append_record(&mut self, number: u64, mut header: RecordHeader, mut memory: BufMut, flush: bool) -> u64 {
         let segment = self.segments.get_mut(&number).expect("a batch's segment is unsealed");
-        let builder = RecordBuilder { segment: segment.name, offset: segment.end, first_block: segment.blocks, rows };
-        let durability = Durability { follows_rows: rows.is_some(), flushed_bytes: segment.flushed as u32, mark };
-        builder.encode_tagged(durability, entries, crcs, tags, &mut memory[..header]);
+        let (name, offset, first_block, is_inline) = (segment.name, segment.end, segment.blocks, header.rows.is_none());
+        (header.segment, header.offset, header.first_block) = (name, offset, first_block);
+        (header.durability.follows_rows, header.durability.flushed_bytes) = (!is_inline, segment.flushed as u32);
+        header.encode(&mut memory);
         let bytes = memory.freeze();
-        let offset = segment.end;
-        let record =
-            RecordMemory { offset, first_block: segment.blocks, bytes: bytes.clone(), header_bytes: header as u32 };
+        let record = RecordMemory { offset, first_block, bytes: bytes.clone(), header_bytes: header.header_bytes };
         segment.records.push(record.clone());
         segment.end += bytes.len() as u64;
         segment.held.add(bytes.len());
-        if rows.is_none() {
-            segment.blocks += crcs.len() as u32;
-            segment.entries.extend(footer_entries(entries, self.shared.generation));
-            segment.crcs.extend_from_slice(crcs);
+        if is_inline {
+            segment.blocks += header.crcs.len() as u32;
+            segment.entries.extend(footer_entries(&header.entries, self.shared.generation));
+            segment.crcs.extend_from_slice(&header.crcs);
         }
-        let (name, end, none) = (segment.name, segment.end, Tags::default());
-        self.shared.open.push_record(number, record, if rows.is_none() { tags } else { &none });
+        let (end, none) = (segment.end, Tags::default());
+        self.shared.open.push_record(number, record, if is_inline { &header.tags } else { &none });
         count(&self.shared.counters.journal_bytes, bytes.len() as u64);
         self.append_to_members(name, offset, &bytes, flush);
         end
@@ -278,7 +245,7 @@ impl Writer {
         }
         let sent = self.shared.env.now();
         for (member, at) in self.set.members.iter().enumerate() {
-            let (id, append) = (self.set.id, self.shared.store.append_with(at.at, name, offset, bytes.clone(), flush));
+            let (id, append) = (self.set.id, self.shared.store.append(at.at, name, offset, bytes.clone(), flush));
             self.cx.push(async move {
                 Event::Write(WriteEvent::Appended { set: id, member, number: name.number, result: append.await, sent })
             });

@@ -105,7 +105,6 @@ impl Writer {
             acknowledged: Vec::new(),
             acknowledged_blocks: 0,
             flushed: 0,
-            lost: Vec::new(),
             held: MemoryCharge::new(&self.shared.memory),
             chunk: None,
             dirty: false,

@@ -1,8 +1,8 @@
 //! Sealing (P6): writes the shards of a frozen segment, and then enters its name in the manifest of every member.
 
-use super::journal::{Segment, Stage};
+use super::journal::{Segment, Stage, Written};
 use super::{WriteEvent, Writer};
-use crate::index::Change;
+use crate::index::mask_of;
 use crate::segment::compressed::Saving;
 use crate::segment::tags::{Protection, Tags};
 use crate::segment::{Band, EntryKind, Footer};
@@ -39,17 +39,6 @@ pub struct SealOutcome {
     pub is_degraded: bool,
 }
 
-/// A segment whose shards are written.
-pub struct Written {
-    pub sealed: SealedSegment,
-    pub holes: Holes,
-    pub protection: Protection,
-    /// Where its blocks stand now, if that is not where they stood.
-    pub changes: Vec<Change>,
-    /// Blocks of rows that were lost before. It has zeroes in their place, which fail their checksums.
-    pub lost: Vec<BlockRef>,
-}
-
 impl Writer {
     /// Starts the seal of everything that can be sealed.
     pub fn start_seals(&mut self) {
@@ -64,23 +53,10 @@ impl Writer {
                 continue;
             }
             segment.stage = Stage::Sealing;
-            let footer = Footer {
-                segment: segment.name,
-                entries: std::mem::take(&mut segment.entries),
-                crcs: std::mem::take(&mut segment.crcs),
-            };
+            let (entries, crcs) = (std::mem::take(&mut segment.entries), std::mem::take(&mut segment.crcs));
+            let footer = Footer { segment: segment.name, entries, crcs, tags: Tags::default() };
             let memory = OpenSegment::Journal { records: segment.records.clone(), tags: self.shared.open.tags(number) };
-            let shared = Arc::clone(&self.shared);
-            let seal = async move {
-                let Body { pieces, sealed, protection, changes } = sealed_body(&shared, footer, memory);
-                let (sealed, pieces) = if shared.compresses() {
-                    compress(&shared, Saving::Eighth, sealed, pieces).await
-                } else {
-                    (sealed, pieces)
-                };
-                let holes = seal_until_done(&shared, sealed.name, &pieces).await?;
-                Some(Written { sealed, holes, protection, changes, lost: Vec::new() })
-            };
+            let seal = seal_journal(Arc::clone(&self.shared), footer, memory);
             // Sending the shards costs more than the writes did, and needs nothing of this worker.
             self.cx.spawn_elsewhere("volume-seal", number, Event::Nothing, seal.map(move |it| seal_ended(number, it)));
         }
@@ -113,15 +89,12 @@ impl Writer {
     }
 
     /// Shards of `number` are there: enter the name in the manifests (P6).
-    pub(super) fn shards_written(&mut self, number: u64, written: Written) {
-        let Written { mut sealed, holes, protection, changes, lost } = written;
+    pub(super) fn shards_written(&mut self, number: u64, mut written: Written) {
         count(&self.shared.counters.seals, 1);
-        sealed.holes = holes.0.iter().fold(0, |bits, index| bits | 1 << index.0);
-        let stage = Stage::Manifest { sealed, holes, protection, changes, answered: 0 };
-        if let Some(segment) = self.segments.get_mut(&number) {
-            segment.stage = stage;
-        } else if let Some(rows) = self.row_segments.get_mut(&number) {
-            (rows.stage, rows.lost) = (stage, lost);
+        written.sealed.holes = mask_of(&written.holes.0);
+        let sealed = written.sealed;
+        if let Some(stage) = self.stage_mut(number) {
+            *stage = Stage::Manifest { written, answered: 0 };
         }
         self.send_sealed(number, sealed);
     }
@@ -159,18 +132,18 @@ impl Writer {
 
     /// The segment is sealed: readers find it in the store from now on.
     pub(super) fn sealed(&mut self, number: u64) -> SealOutcome {
-        let (stage, lost, replaces) = match self.segments.remove(&number) {
-            Some(segment) => (segment.stage, Vec::new(), None),
+        let (stage, replaces) = match self.segments.remove(&number) {
+            Some(segment) => (segment.stage, None),
             None => {
                 let rows = self.row_segments.remove(&number).expect("a sealed segment was unsealed before");
                 for segment in self.segments.values_mut() {
                     segment.rows.retain(|&pointed| pointed != number);
                 }
                 let replaces = rows.failed_over().then_some(rows.name);
-                (rows.stage, rows.lost, replaces)
+                (rows.stage, replaces)
             }
         };
-        let Stage::Manifest { sealed, holes, protection, mut changes, .. } = stage else {
+        let Stage::Manifest { written: Written { sealed, holes, protection, mut changes, lost }, .. } = stage else {
             unreachable!("sealed after its manifests")
         };
         let is_degraded = !holes.0.is_empty() || !lost.is_empty();
@@ -178,8 +151,7 @@ impl Writer {
         self.shared.index.list_segment(sealed, &holes.0, protection);
         if !lost.is_empty() {
             let name = self.shared.new_name();
-            changes.extend(list_as_lost(&self.shared.index, &*self.shared.store, name, &lost));
-            self.shared.index.set_protection(name.number, protection);
+            changes.extend(list_as_lost(&self.shared.index, &*self.shared.store, name, &lost, protection));
         }
         match changes.as_slice() {
             [] => self.shared.open.remove(number),
@@ -195,22 +167,13 @@ fn seal_ended(number: u64, written: Option<Written>) -> Event {
     written.map_or(Event::Nothing, |written| Event::Write(WriteEvent::ShardsWritten { number, written }))
 }
 
-/// What a journal segment becomes when it is sealed.
-struct Body {
-    /// Dense blocks, then the footer.
-    pieces: Vec<Buf>,
-    sealed: SealedSegment,
-    protection: Protection,
-    /// Where its blocks stand now, if that is not where they stood.
-    changes: Vec<Change>,
-}
-
 /// Blocks are sorted by address, so that neighbours are read together. A block that was written again in the same segment is left
-/// out: whoever has the segment has the newer one.
-fn sealed_body(shared: &Shared, journal: Footer, memory: OpenSegment) -> Body {
+/// out: whoever has the segment has the newer one. `None`: the owner has stopped.
+async fn seal_journal(shared: Arc<Shared>, journal: Footer, memory: OpenSegment) -> Option<Written> {
     let blocks = newest_by_address(&journal);
     count(&shared.counters.replaced_blocks, (journal.crcs.len() - blocks.len()) as u64);
-    let (mut footer, mut changes) = describe_moved(journal.segment, &blocks);
+    let tags = memory.tags().select(blocks.iter().map(|block| block.place.position));
+    let (mut footer, mut changes) = describe_moved(journal.segment, &blocks, tags);
     footer.entries.extend(journal.entries.iter().filter(|entry| entry.kind == EntryKind::Zero));
     if blocks.iter().map(|block| block.place.position).eq(0..journal.crcs.len() as u32) {
         changes.clear();
@@ -226,10 +189,15 @@ fn sealed_body(shared: &Shared, journal: Footer, memory: OpenSegment) -> Body {
             None => pieces.push(bytes),
         }
     }
-    let tags = memory.tags().select(blocks.iter().map(|block| block.place.position));
-    let (tail, sealed) = encode_footer(shared, &footer, &tags);
+    let ((tail, mut sealed), protection) = (encode_footer(&shared.buffers, &footer), Protection::of(&footer));
     pieces.push(tail);
-    Body { pieces, sealed, protection: Protection::of(&footer, &tags), changes }
+    // The seal may wait for long.
+    drop((journal, memory, blocks, footer));
+    if shared.compresses() {
+        (sealed, pieces) = compress(&shared, Saving::Eighth, sealed, pieces).await;
+    }
+    let holes = seal_until_done(&shared, sealed.name, &pieces).await?;
+    Some(Written { sealed, holes, protection, changes, lost: Vec::new() })
 }
 
 /// Repeats what a seal needs until it is done, for as long as it takes: too few positions can be reached or there is no space,
@@ -298,12 +266,13 @@ impl RowSeal {
         let rest = self.last.rest_of_row();
         if rest.blocks() > 0 {
             let zeroes = self.shared.buffers.get_zeroed(rest.blocks() as usize * BLOCK).freeze();
-            self.writer.append(rest, vec![zeroes]).await?;
+            self.writer.append(rest, vec![zeroes], false).await?;
         }
-        let footer = describe_rows(self.name, &self.blocks, (self.last.segment_bytes() / BLOCK_BYTES) as u32);
-        let (tail, sealed) = encode_footer(&self.shared, &footer, &self.tags);
+        let positions = (self.last.segment_bytes() / BLOCK_BYTES) as u32;
+        let footer = describe_rows(self.name, &self.blocks, self.tags.clone(), positions);
+        let (tail, sealed) = encode_footer(&self.shared.buffers, &footer);
         self.writer.finish(tail).await?;
-        let protection = Protection::of(&footer, &self.tags);
+        let protection = Protection::of(&footer);
         Ok(Written { sealed, holes: Holes::default(), protection, changes: Vec::new(), lost: Vec::new() })
     }
 
@@ -344,12 +313,12 @@ impl RowSeal {
                 }
             }
         }
-        let (footer, changes) = describe_moved(name, &self.blocks);
         let tags = self.tags.select(self.blocks.iter().map(|block| block.place.position));
-        let (tail, sealed) = encode_footer(&self.shared, &footer, &tags);
+        let (footer, changes) = describe_moved(name, &self.blocks, tags);
+        let (tail, sealed) = encode_footer(&self.shared.buffers, &footer);
         body.push(tail);
         let holes = seal_until_done(&self.shared, name, &body).await?;
-        Some(Written { sealed, holes, protection: Protection::of(&footer, &tags), changes, lost })
+        Some(Written { sealed, holes, protection: Protection::of(&footer), changes, lost })
     }
 
     fn rows(&self) -> OpenRows {

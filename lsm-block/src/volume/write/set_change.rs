@@ -504,7 +504,7 @@ impl Writer {
         let segments = self.segments.iter().map(|(&number, segment)| (number, &segment.stage));
         let rows = self.row_segments.iter().map(|(&number, rows)| (number, &rows.stage));
         let entering = segments.chain(rows).filter_map(|(number, stage)| match stage {
-            Stage::Manifest { sealed, .. } => Some((number, *sealed)),
+            Stage::Manifest { written, .. } => Some((number, written.sealed)),
             _ => None,
         });
         entering.filter(|(_, sealed)| is_meant(sealed)).collect()

@@ -92,9 +92,9 @@ async fn copy_rest(
     for ((name, end, pieces), stored) in contents.replicas.iter().zip(stored) {
         let missing = pieces.iter().filter(|(offset, bytes)| offset + bytes.len() as u64 > *stored);
         let mut appends: FuturesUnordered<_> =
-            missing.map(|(offset, bytes)| shared.store.append(at, *name, *offset, bytes.clone())).collect();
-        while let Some(length) = appends.next().await {
-            *stored = length?.max(*stored);
+            missing.map(|(offset, bytes)| shared.store.append(at, *name, *offset, bytes.clone(), false)).collect();
+        while let Some(appended) = appends.next().await {
+            *stored = appended?.length.max(*stored);
         }
         if stored != end {
             return Err(StoreError::Internal);

@@ -22,12 +22,12 @@ pub fn footer(segment: SegmentName, dice: &mut Dice) -> Footer {
         count: entry.count.into(),
         version: version(entry.sequence),
     });
-    Footer { segment, entries: entries.collect(), crcs: vec![Crc32c(7); blocks] }
+    Footer { segment, entries: entries.collect(), crcs: vec![Crc32c(7); blocks], ..Footer::default() }
 }
 
 fn sample(dice: &mut Dice) -> Vec<u8> {
     let footer = footer(SEGMENT, dice);
-    footer.encode_tagged(&tags(footer.crcs.len(), dice))
+    Footer { tags: tags(footer.crcs.len(), dice), ..footer }.encode()
 }
 
 /// Right at its end: the length, the magic and the CRC.
@@ -40,10 +40,10 @@ pub fn repair(bytes: &mut Vec<u8>) {
 }
 
 fn run(bytes: &[u8]) -> Outcome {
-    let read = Footer::decode_tagged(bytes, SEGMENT);
-    assert!(Footer::find_at_end(bytes).is_none_or(|start| start <= bytes.len()));
-    if let Ok((footer, tags)) = &read {
-        assert_eq!(Footer::decode_tagged(&footer.encode_tagged(tags), SEGMENT), read);
+    let read = Footer::decode(bytes, SEGMENT);
+    assert!(bytes.len() >= 12 || Footer::length_at_end(bytes).is_none());
+    if let Ok(footer) = &read {
+        assert_eq!(Footer::decode(&footer.encode(), SEGMENT), read);
     }
     Outcome::of(&read)
 }

@@ -8,7 +8,8 @@ use crate::streams::block_on;
 use crate::{Dice, Outcome, Target, shape_of};
 use lsm_block::index::{Change, Found, Index, IndexError, PageCache, Place, Upkeep};
 use lsm_block::segment::Band;
-use lsm_block::store::{GroupLoss, Home, Need, Permit, Work};
+use lsm_block::segment::tags::Protection;
+use lsm_block::store::{Cooling, CopyOf, GroupLoss, Home, Need, Permit, Work};
 use lsm_block::{Holes, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult};
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -82,7 +83,7 @@ async fn fill(index: &Index, dice: &mut Dice) -> Result<CheckpointRef, IndexErro
         index.apply(&[Change::Zero { range, version: version(9000), number }]);
         let (bytes, footer_offset) = (4 << 20, 3 << 20);
         let sealed = SealedSegment { name: name(number), bytes, footer_offset, footer_crc: Crc32c(1), holes: 0 };
-        index.segment_sealed(sealed, Vec::new());
+        index.list_segment(sealed, &[], Protection::Plain);
     }
     index.freeze();
     let mut next = first.max(FIRST_INDEX) + 10;
@@ -220,7 +221,25 @@ impl SegmentStore for Shelf {
     fn create_member(&self, _: DeviceId, _: VolumeId, _: SetId, _: Vec<SealedSegment>) -> StoreResult<NewMember> {
         refuse()
     }
-    fn append(&self, _: MemberRef, _: SegmentName, _: u64, _: Buf) -> StoreResult<u64> {
+    fn seal_copy(&self, _: SegmentName, _: Vec<Buf>, _: CopyOf) -> StoreResult<Holes> {
+        refuse()
+    }
+    fn cooling(&self) -> Cooling {
+        Cooling::Never
+    }
+    fn coolings(&self) -> watch::Receiver<u64> {
+        self.changes()
+    }
+    fn is_departing(&self, _: DeviceId) -> bool {
+        false
+    }
+    fn responds(&self, _: DeviceId) -> BoxFuture<'static, bool> {
+        Box::pin(ready(true))
+    }
+    fn sector(&self, _: DeviceId) -> Option<u32> {
+        None
+    }
+    fn append(&self, _: MemberRef, _: SegmentName, _: u64, _: Buf, _: bool) -> StoreResult<xsan_types::Appended> {
         refuse()
     }
     fn flush(&self, _: FlushRequest) -> StoreResult<()> {
@@ -238,7 +257,7 @@ impl SegmentStore for Shelf {
     fn sealed(&self, _: MemberRef, _: SealedSegment) -> StoreResult<()> {
         refuse()
     }
-    fn trim_manifest(&self, _: MemberRef, _: u64, _: Vec<u64>) -> StoreResult<()> {
+    fn trim_manifest(&self, _: MemberRef, _: u64) -> StoreResult<()> {
         refuse()
     }
     fn registered(&self, _: RegisterView) -> StoreResult<()> {

@@ -2,9 +2,9 @@
 
 use crate::crc::{seal, u32_at};
 use crate::{Dice, Outcome, Target};
-use lsm_block::segment::record::{RECORD_BLOCKS_MAX, tagged_header_bytes};
+use lsm_block::segment::record::{RECORD_BLOCKS_MAX, header_bytes};
 use lsm_block::segment::tags::{BlockTag, Tags};
-use lsm_block::segment::{Durability, Entry, EntryKind, RecordBuilder, RecordHeader, RowsRef};
+use lsm_block::segment::{Durability, Entry, EntryKind, RecordHeader, RowsRef};
 use xsan_types::{Crc32c, Generation, Lba, PgId, PoolId, SegmentName, Sequence, VolumeId};
 
 /// See the module.
@@ -38,15 +38,19 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
     let (entries, blocks) = entries(dice);
     let rows = RowsRef { number: dice.number(), pg: SEGMENT.pg, first_block: 64, is_whole_rows: dice.roll(2) == 0 };
     let rows = (dice.roll(4) == 0).then_some(rows);
-    let mut bytes = vec![0; tagged_header_bytes(entries.len(), blocks, rows.is_some(), 512)];
-    let crcs = vec![Crc32c(dice.roll(9) as u32); blocks];
-    RecordBuilder { segment: SEGMENT, offset: OFFSET, first_block: dice.roll(999) as u32, rows }.encode_tagged(
-        Durability::default(),
-        &entries,
-        &crcs,
-        &tags(blocks, dice),
-        &mut bytes,
-    );
+    let mut bytes = vec![0; header_bytes(entries.len(), blocks, rows.is_some(), true, 512)];
+    let header = RecordHeader {
+        segment: SEGMENT,
+        offset: OFFSET,
+        header_bytes: bytes.len() as u32,
+        crcs: vec![Crc32c(dice.roll(9) as u32); blocks],
+        first_block: dice.roll(999) as u32,
+        rows,
+        durability: Durability::default(),
+        entries,
+        tags: tags(blocks, dice),
+    };
+    header.encode(&mut bytes);
     bytes
 }
 
@@ -58,13 +62,12 @@ fn repair(bytes: &mut Vec<u8>) {
 }
 
 fn run(bytes: &[u8]) -> Outcome {
-    let read = RecordHeader::parse_tagged(bytes, SEGMENT, OFFSET);
-    if let Ok((header, tags)) = &read {
+    let read = RecordHeader::parse(bytes, SEGMENT, OFFSET);
+    if let Ok(header) = &read {
         assert!(header.crcs.len() <= RECORD_BLOCKS_MAX && header.record_bytes() >= 96);
         let mut again = vec![0; header.header_bytes as usize];
-        RecordBuilder { segment: SEGMENT, offset: OFFSET, first_block: header.first_block, rows: header.rows }
-            .encode_tagged(header.durability, &header.entries, &header.crcs, tags, &mut again);
-        assert_eq!(RecordHeader::parse_tagged(&again, SEGMENT, OFFSET), read);
+        header.encode(&mut again);
+        assert_eq!(RecordHeader::parse(&again, SEGMENT, OFFSET), read);
     }
     Outcome::of(&read)
 }

@@ -11,7 +11,7 @@ use crate::{Dice, Outcome, Target};
 use lsm_block::index::PageCache;
 use lsm_block::memory_store::{MemoryConfig, MemoryRegisters, MemoryStore};
 use lsm_block::segment::record::header_bytes;
-use lsm_block::segment::{RecordBuilder, RowsRef};
+use lsm_block::segment::{RecordHeader, RowsRef};
 use lsm_block::{AckPolicy, Registers, SegmentStore, Tuning, Volume, VolumeConfig};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,14 +43,11 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
         // The rows of a large write that never came to be (P9).
         let rows =
             (dice.roll(8) == 0).then_some(RowsRef { number: 2, pg: SEGMENT.pg, first_block: 0, is_whole_rows: false });
-        let header = header_bytes(entries.len(), blocks, rows.is_some(), SECTOR as u32);
+        let header = header_bytes(entries.len(), blocks, rows.is_some(), false, SECTOR as u32);
         bytes.resize(offset + header, 0);
         let crcs = vec![crc32c(&[0x5a; BLOCK]); blocks];
-        RecordBuilder { segment: SEGMENT, offset: offset as u64, first_block, rows: None }.encode(
-            &entries,
-            &crcs,
-            &mut bytes[offset..],
-        );
+        let place = RecordHeader { segment: SEGMENT, offset: offset as u64, first_block, ..RecordHeader::default() };
+        RecordHeader { header_bytes: header as u32, entries, crcs, ..place }.encode(&mut bytes[offset..]);
         bytes.resize(bytes.len() + blocks * BLOCK, 0x5a);
         first_block += blocks as u32;
     }
@@ -89,7 +86,7 @@ fn run(bytes: &[u8]) -> Outcome {
                 let member = MemberRef { device, volume: VOLUME, set, incarnation: made.incarnation };
                 let whole = bytes.len() / SECTOR * SECTOR;
                 if whole > 0 {
-                    store.append(member, SEGMENT, 0, Buf::copied(&bytes[..whole])).await.expect("appended");
+                    store.append(member, SEGMENT, 0, Buf::copied(&bytes[..whole]), false).await.expect("appended");
                 }
             }
             members.push(SetMember { device, incarnation: made.incarnation });

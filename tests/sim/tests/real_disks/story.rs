@@ -219,6 +219,18 @@ impl Witness for Reporter {
 }
 
 impl Registers for Story {
+    fn last_known_checkpoint(&self, volume: VolumeId) -> Option<xsan_types::CheckpointRef> {
+        self.registers.last_known_checkpoint(volume)
+    }
+
+    fn source_blocks(&self, volume: VolumeId) -> u64 {
+        self.registers.source_blocks(volume)
+    }
+
+    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
+        self.registers.mark_suspect(volume, reason)
+    }
+
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
         self.registers.read(volume)
     }
