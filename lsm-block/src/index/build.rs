@@ -6,7 +6,7 @@
 
 use super::entry::{IndexError, LBA_MAX};
 use super::format::{
-    Child, INNER_COLUMNS, InnerRow, LBA, LEAF_COLUMNS, LeafRow, NUMBER, Page, PageKind, PageRef, Size, Tree, ZEROES,
+    Child, INNER_COLUMNS, InnerRow, LBA, LEAF_COLUMNS, LeafRow, NUMBER, Page, PageRef, Size, Tree, ZEROES,
 };
 use super::overlay::{Item, Overlay};
 use super::pages::{Pages, Roots};
@@ -164,13 +164,6 @@ pub(super) struct Merger<'a, 'b> {
     end: u64,
 }
 
-/// A tree as it grows from the bottom.
-struct Grown {
-    root: Option<(Child, u8)>,
-    end: u64,
-    entries: u64,
-}
-
 impl<'a, 'b> Merger<'a, 'b> {
     pub fn new(
         pages: &'a Pages,
@@ -239,18 +232,13 @@ impl<'a, 'b> Merger<'a, 'b> {
         self.victims.contains(&page.number)
     }
 
-    async fn leaf(&mut self, rows: &[LeafRow], hot: bool) -> Result<Child, IndexError> {
-        let page = self.writer.page(PageKind::Leaf, 0, rows, hot).await?;
-        self.written_bytes += page.footprint();
-        let blocks = rows.iter().filter(|row| row[ZEROES] == 0).count() as u64;
-        self.end = rows.last().map_or(self.end, |row| self.end.max(row[LBA] + row[ZEROES].max(1)));
-        Ok(Child { first: rows[0][LBA], page, blocks })
-    }
-
-    async fn inner(&mut self, level: u8, rows: &[InnerRow], hot: bool) -> Result<Child, IndexError> {
-        let page = self.writer.page(PageKind::Inner, level, rows, hot).await?;
-        self.written_bytes += page.footprint();
-        Ok(Child { first: rows[0][0], page, blocks: rows.iter().map(|row| row[5]).sum() })
+    async fn write<const N: usize>(&mut self, level: u8, rows: &[[u64; N]], hot: bool) -> Result<Child, IndexError> {
+        let child = self.writer.tree_page(level, rows, hot).await?;
+        self.written_bytes += child.page.footprint();
+        if let (0, Some(last)) = (level, rows.last()) {
+            self.end = self.end.max(last[LBA] + last[ZEROES].max(1));
+        }
+        Ok(child)
     }
 
     /// Writes the overlay as a tree of its own. With `zeroes` zeroed ranges are kept: they hide what lies below.
@@ -268,18 +256,17 @@ impl<'a, 'b> Merger<'a, 'b> {
             }
             entries += 1;
             if let Some(full) = leaves.push(item.row()) {
-                let leaf = self.leaf(&full, false).await?;
+                let leaf = self.write(0, &full, false).await?;
                 self.push_up(&mut levels, 0, leaf).await?;
             }
         }
         for rows in leaves.flush() {
-            let leaf = self.leaf(&rows, false).await?;
+            let leaf = self.write(0, &rows, false).await?;
             self.push_up(&mut levels, 0, leaf).await?;
         }
         self.writer.is_run = false;
         let root = self.finish_levels(levels).await?;
-        let end = self.end;
-        Ok(self.tree(Grown { root, end, entries }, 0))
+        Ok(self.tree(root, entries, 0))
     }
 
     /// Enters a page into the level above its own.
@@ -294,7 +281,7 @@ impl<'a, 'b> Merger<'a, 'b> {
                 levels.push(Packer::new(self.page_bytes_max));
             }
             let Some(full) = levels[level].push(child.row()) else { return Ok(()) };
-            child = self.inner(level as u8 + 1, &full, false).await?;
+            child = self.write(level as u8 + 1, &full, false).await?;
             level += 1;
         }
     }
@@ -306,12 +293,12 @@ impl<'a, 'b> Merger<'a, 'b> {
         let mut level = 0;
         while level < levels.len() {
             let top = level + 1 == levels.len();
-            let mut pages = levels[level].flush();
+            let pages = levels[level].flush();
             if top && pages.len() == 1 && pages[0].len() == 1 {
-                return Ok(Some((child_of(&pages.remove(0)[0]), level as u8)));
+                return Ok(Some((Child::from_row(pages[0][0]), level as u8)));
             }
             for rows in pages {
-                let child = self.inner(level as u8 + 1, &rows, false).await?;
+                let child = self.write(level as u8 + 1, &rows, false).await?;
                 self.push_up(&mut levels, level + 1, child).await?;
             }
             level += 1;
@@ -319,13 +306,12 @@ impl<'a, 'b> Merger<'a, 'b> {
         Ok(None)
     }
 
-    fn tree(&self, grown: Grown, page_bytes_before: u64) -> Option<Tree> {
-        let Grown { root, end, entries } = grown;
+    fn tree(&self, root: Option<(Child, u8)>, entries: u64, page_bytes_before: u64) -> Option<Tree> {
         root.map(|(child, level)| Tree {
             page: child.page,
             level,
             first: child.first,
-            end,
+            end: self.end,
             entries,
             blocks: child.blocks,
             page_bytes: (page_bytes_before + self.written_bytes).saturating_sub(self.freed_bytes),
@@ -353,12 +339,11 @@ impl<'a, 'b> Merger<'a, 'b> {
     /// A base without data, for runs whose base was zeroed entirely. The oldest of them cannot take its place, because of its
     /// zeroed ranges. A page needs a row, so this one zeroes the last possible block.
     pub async fn write_empty_base(&mut self) -> Result<Tree, IndexError> {
-        let Child { first, page, blocks } = self.leaf(&[[LBA_MAX - 1, 1, 0, 0, 0, 0, 0]], false).await?;
+        let Child { first, page, blocks } = self.write(0, &[[LBA_MAX - 1, 1, 0, 0, 0, 0, 0]], false).await?;
         Ok(Tree { page, level: 0, first, end: LBA_MAX, entries: 0, blocks, page_bytes: page.footprint() })
     }
 
     async fn merge_tree(&mut self, base: &Tree) -> Result<Option<Tree>, IndexError> {
-        let root = Child { first: base.first, page: base.page, blocks: base.blocks };
         let (mut children, mut level) = if base.level == 0 {
             let mut packer = Packer::new(self.page_bytes_max);
             let page = self.pages.tree_page(&self.roots.segments, &base.page, 0).await?;
@@ -367,11 +352,11 @@ impl<'a, 'b> Merger<'a, 'b> {
                 return Ok(Some(*base));
             }
             packer.hot = self.is_hot(&base.page);
-            self.pack_leaf_rows(&rows, &mut packer).await?;
-            self.flush_leaves(&mut packer).await?;
+            self.pack(0, &rows, &mut packer).await?;
+            self.flush(0, &mut packer).await?;
             (packer.out, 0)
         } else {
-            let (children, changed) = self.merge_inner(root, base.level, u64::MAX).await?;
+            let (children, changed) = self.merge_inner(base.root(), base.level, u64::MAX).await?;
             if !changed && !self.is_victim(&base.page) {
                 return Ok(Some(*base));
             }
@@ -382,14 +367,14 @@ impl<'a, 'b> Merger<'a, 'b> {
             level += 1;
             let mut packer = Packer::new(self.page_bytes_max);
             packer.hot = self.is_hot(&base.page);
-            self.pack_children(children, level, &mut packer).await?;
-            self.flush_inner(level, &mut packer).await?;
+            self.pack(level, &rows_of(&children), &mut packer).await?;
+            self.flush(level, &mut packer).await?;
             children = packer.out;
         }
         let root = children.pop().map(|child| (child, level));
         let entries = root.map_or(0, |(child, _)| child.blocks);
-        let end = self.end.max(base.end);
-        Ok(self.tree(Grown { root, end, entries }, base.page_bytes))
+        self.end = self.end.max(base.end);
+        Ok(self.tree(root, entries, base.page_bytes))
     }
 
     fn is_hot(&self, page: &PageRef) -> bool {
@@ -397,16 +382,12 @@ impl<'a, 'b> Merger<'a, 'b> {
     }
 
     /// The new children of an inner page that covers everything before `end`, and whether they differ from the old ones.
-    fn merge_inner<'c>(
-        &'c mut self,
+    fn merge_inner(
+        &mut self,
         node: Child,
         level: u8,
         end: u64,
-    ) -> BoxFuture<'c, Result<(Vec<Child>, bool), IndexError>>
-    where
-        'a: 'c,
-        'b: 'c,
-    {
+    ) -> BoxFuture<'_, Result<(Vec<Child>, bool), IndexError>> {
         Box::pin(async move {
             let page = self.pages.tree_page(&self.roots.segments, &node.page, level).await?;
             match level {
@@ -422,12 +403,11 @@ impl<'a, 'b> Merger<'a, 'b> {
         let mut any = false;
         let mut ahead = ReadAhead::default();
         for row in 0..page.rows() {
-            let child = page.child(row);
-            let child_end = if row + 1 < page.rows() { page.value(0, row + 1) } else { end };
+            let (child, child_end) = (page.child(row), page.end_of(row, end));
             let moves = self.is_victim(&child.page);
             let touched = moves || self.overlay.peek(child_end).await?.is_some();
             if !touched && !packer.is_small() {
-                self.flush_leaves(&mut packer).await?;
+                self.flush(0, &mut packer).await?;
                 packer.out.push(child);
                 continue;
             }
@@ -437,16 +417,16 @@ impl<'a, 'b> Merger<'a, 'b> {
             let changed = self.merge_leaf(&leaf, child_end, &mut rows, &mut packer).await?;
             if !changed && !moves && !packer.is_small() {
                 // Looked at in vain: nothing of it was touched.
-                self.flush_leaves(&mut packer).await?;
+                self.flush(0, &mut packer).await?;
                 packer.out.push(child);
                 continue;
             }
             any = true;
             packer.hot |= self.is_hot(&child.page);
             self.free(&child.page);
-            self.pack_leaf_rows(&rows, &mut packer).await?;
+            self.pack(0, &rows, &mut packer).await?;
         }
-        self.flush_leaves(&mut packer).await?;
+        self.flush(0, &mut packer).await?;
         Ok((packer.out, any))
     }
 
@@ -459,27 +439,26 @@ impl<'a, 'b> Merger<'a, 'b> {
         let mut packer = Packer::new(self.page_bytes_max);
         let mut any = false;
         for row in 0..page.rows() {
-            let child = page.child(row);
-            let child_end = if row + 1 < page.rows() { page.value(0, row + 1) } else { end };
+            let (child, child_end) = (page.child(row), page.end_of(row, end));
             // Any page below may lie in a segment that is cleared.
             let touched = !self.victims.is_empty() || self.overlay.peek(child_end).await?.is_some();
             if !touched && !packer.is_small() {
-                self.flush_inner(level - 1, &mut packer).await?;
+                self.flush(level - 1, &mut packer).await?;
                 packer.out.push(child);
                 continue;
             }
             let (children, changed) = self.merge_inner(child, level - 1, child_end).await?;
             if !changed && !self.is_victim(&child.page) && !packer.is_small() {
-                self.flush_inner(level - 1, &mut packer).await?;
+                self.flush(level - 1, &mut packer).await?;
                 packer.out.push(child);
                 continue;
             }
             any = true;
             packer.hot |= self.is_hot(&child.page);
             self.free(&child.page);
-            self.pack_children(children, level - 1, &mut packer).await?;
+            self.pack(level - 1, &rows_of(&children), &mut packer).await?;
         }
-        self.flush_inner(level - 1, &mut packer).await?;
+        self.flush(level - 1, &mut packer).await?;
         Ok((packer.out, any))
     }
 
@@ -500,12 +479,12 @@ impl<'a, 'b> Merger<'a, 'b> {
         while let Some(item) = self.overlay.peek(end).await? {
             self.pass(&item).await?;
             while next < page.rows() && page.value(LBA, next) < item.start {
-                rows.push(page.leaf_row(next));
+                rows.push(page.row(next));
                 next += 1;
             }
             let (mut same, mut stale) = (false, false);
             while next < page.rows() && page.value(LBA, next) < item.end {
-                let row = page.leaf_row(next);
+                let row: LeafRow = page.row(next);
                 if page.version(next) > item.version {
                     // Cannot be (the overlay is newer than the base), but the newest version wins wherever it is found.
                     rows.push(row);
@@ -524,11 +503,11 @@ impl<'a, 'b> Merger<'a, 'b> {
             }
             if rows.len() >= ROWS_MAX {
                 changed = true;
-                self.pack_leaf_rows(rows, packer).await?;
+                self.pack(0, rows, packer).await?;
                 rows.clear();
             }
         }
-        rows.extend((next..page.rows()).map(|row| page.leaf_row(row)));
+        rows.extend((next..page.rows()).map(|row| page.row::<LEAF_COLUMNS>(row)));
         Ok(changed)
     }
 
@@ -540,7 +519,7 @@ impl<'a, 'b> Merger<'a, 'b> {
         rows: &mut Vec<LeafRow>,
         packer: &mut Packer<LEAF_COLUMNS>,
     ) -> Result<bool, IndexError> {
-        let mut older: VecDeque<Item> = (0..page.rows()).map(|row| Item::from_row(&page.leaf_row(row))).collect();
+        let mut older: VecDeque<Item> = (0..page.rows()).map(|row| Item::from_row(&page.row(row))).collect();
         let mut changed = false;
         while let Some(item) = self.overlay.peek(end).await? {
             self.pass(&item).await?;
@@ -565,7 +544,7 @@ impl<'a, 'b> Merger<'a, 'b> {
             }
             (changed, self.added_entries) = (true, self.added_entries + 1);
             if rows.len() >= ROWS_MAX {
-                self.pack_leaf_rows(rows, packer).await?;
+                self.pack(0, rows, packer).await?;
                 rows.clear();
             }
         }
@@ -573,44 +552,31 @@ impl<'a, 'b> Merger<'a, 'b> {
         Ok(changed)
     }
 
-    async fn pack_leaf_rows(&mut self, rows: &[LeafRow], packer: &mut Packer<LEAF_COLUMNS>) -> Result<(), IndexError> {
+    async fn pack<const N: usize>(
+        &mut self,
+        level: u8,
+        rows: &[[u64; N]],
+        packer: &mut Packer<N>,
+    ) -> Result<(), IndexError> {
         for row in rows {
             if let Some(full) = packer.push(*row) {
-                packer.out.push(self.leaf(&full, packer.hot).await?);
+                packer.out.push(self.write(level, &full, packer.hot).await?);
             }
         }
         Ok(())
     }
 
-    async fn pack_children(
-        &mut self,
-        children: Vec<Child>,
-        level: u8,
-        packer: &mut Packer<INNER_COLUMNS>,
-    ) -> Result<(), IndexError> {
-        for child in children {
-            if let Some(full) = packer.push(child.row()) {
-                packer.out.push(self.inner(level, &full, packer.hot).await?);
-            }
-        }
-        Ok(())
-    }
-
-    async fn flush_leaves(&mut self, packer: &mut Packer<LEAF_COLUMNS>) -> Result<(), IndexError> {
+    async fn flush<const N: usize>(&mut self, level: u8, packer: &mut Packer<N>) -> Result<(), IndexError> {
         for rows in packer.flush() {
-            packer.out.push(self.leaf(&rows, packer.hot).await?);
+            packer.out.push(self.write(level, &rows, packer.hot).await?);
         }
         packer.hot = false;
         Ok(())
     }
+}
 
-    async fn flush_inner(&mut self, level: u8, packer: &mut Packer<INNER_COLUMNS>) -> Result<(), IndexError> {
-        for rows in packer.flush() {
-            packer.out.push(self.inner(level, &rows, packer.hot).await?);
-        }
-        packer.hot = false;
-        Ok(())
-    }
+fn rows_of(children: &[Child]) -> Vec<InnerRow> {
+    children.iter().map(Child::row).collect()
 }
 
 /// Reads the leaves of one inner page; several at once while every next one is wanted.
@@ -637,10 +603,4 @@ impl ReadAhead {
         }
         Ok(self.leaves.pop_front().expect("the wanted leaf was read"))
     }
-}
-
-fn child_of(row: &InnerRow) -> Child {
-    let [first, number, offset, bytes, crc, blocks] = *row;
-    let page = PageRef { number, offset: offset as u32, bytes: bytes as u32, crc: xsan_types::Crc32c(crc as u32) };
-    Child { first, page, blocks }
 }

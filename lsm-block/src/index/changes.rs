@@ -5,7 +5,8 @@
 
 use super::entry::{Found, IndexError, LBA_MAX};
 use super::format::{LBA, PageRef, Tree, ZEROES};
-use super::pages::{Held, Pages, Roots};
+use super::lookup::Runs;
+use super::pages::{Held, Pages, Roots, Stop};
 use super::{Index, checkpoint};
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,27 +27,6 @@ pub struct ChangedRun {
     pub is_changed: bool,
 }
 
-/// Runs of the answer, built in order.
-struct Differences {
-    runs: Vec<ChangedRun>,
-    runs_max: usize,
-}
-
-impl Differences {
-    fn add(&mut self, blocks: u64, is_changed: bool) {
-        match self.runs.last_mut() {
-            _ if blocks == 0 => {}
-            Some(last) if last.is_changed == is_changed => last.blocks += blocks,
-            _ => self.runs.push(ChangedRun { blocks, is_changed }),
-        }
-    }
-
-    /// One run more than asked for: then the last wanted one is complete.
-    fn is_full(&self) -> bool {
-        self.runs.len() > self.runs_max
-    }
-}
-
 impl Index {
     /// Which blocks of `range` differ from those of `before`, from its start: at most `runs_max` runs, neighbours
     /// differ. Both are checkpoints without changes in memory.
@@ -60,11 +40,11 @@ impl Index {
         runs_max: usize,
     ) -> Result<Vec<ChangedRun>, IndexError> {
         let (now, then) = (Side::of(self), Side::of(before));
-        let mut differences = Differences { runs: Vec::new(), runs_max };
+        // What does not differ is a hole in these runs.
+        let mut differences = Runs::new(range.start.0, runs_max);
         let (mut at, end) = (range.start.0, range.end().0);
         // This needs no page, so it also works if some are lost.
-        if at < end && now.roots.root.trees == then.roots.root.trees {
-            differences.add(end - at, false);
+        if now.roots.root.trees == then.roots.root.trees {
             at = end;
         }
         let mut steps = 0u64;
@@ -75,27 +55,23 @@ impl Index {
             }
             let (candidates, until) = candidates(&now, &then, at..end).await?;
             let Some(Range { start, end: until }) = candidates else {
-                differences.add(until - at, false);
+                differences.add(at, until, true);
                 at = until;
                 continue;
             };
-            differences.add(start - at, false);
             let (blocks, blocks_before) = (now.blocks(start, until).await?, then.blocks(start, until).await?);
-            for (block, block_before) in blocks.iter().zip(&blocks_before) {
-                differences.add(1, version_of(block) != version_of(block_before));
+            for ((lba, block), block_before) in (start..).zip(&blocks).zip(&blocks_before) {
+                differences.add(lba, lba + 1, version_of(block) == version_of(block_before));
             }
             at = until;
             // One entry can zero any number of blocks, so holes on both sides are skipped.
             if until - start == BLOCKS_AT_ONCE && blocks.iter().chain(&blocks_before).all(|one| *one == Found::Hole) {
                 let last = until - 1;
-                let holes =
+                at +=
                     self.leading_holes(last..end).await?.min(before.leading_holes(last..end).await?).saturating_sub(1);
-                differences.add(holes, false);
-                at += holes;
             }
         }
-        differences.runs.truncate(runs_max);
-        Ok(differences.runs)
+        Ok(differences.finish(end).iter().map(|run| ChangedRun { blocks: run.blocks, is_changed: !run.hole }).collect())
     }
 
     /// Whether it holds the same as the checkpoint `before`. Any change in memory counts as a difference, even a cleaner's copy.
@@ -160,6 +136,18 @@ impl Side {
         Self { pages: index.pages(), roots: Arc::clone(&index.state().roots) }
     }
 
+    /// Repeats a search until its pages are in memory. Leaves before `end` are read ahead.
+    async fn search<T>(&self, end: u64, search: impl Fn(&Held) -> Result<T, Stop>) -> Result<T, IndexError> {
+        let mut held = Held::new();
+        loop {
+            let stop = match search(&held) {
+                Ok(found) => return Ok(found),
+                Err(stop) => stop,
+            };
+            self.pages.fetch(&self.roots, stop, end, &mut held).await?;
+        }
+    }
+
     /// The leaves that may say something of a block, newest first, and the first block for which they are others.
     async fn leaves(&self, lba: u64) -> Result<(Vec<Leaf>, u64), IndexError> {
         let (mut leaves, mut until) = (Vec::new(), LBA_MAX);
@@ -169,28 +157,16 @@ impl Side {
                 until = until.min(tree.first);
                 continue;
             }
-            let mut held = Held::new();
-            let (page, end) = loop {
-                match self.pages.leaf_of(tree, lba, &held)? {
-                    Ok(found) => break found,
-                    Err(missing) => self.pages.fetch(&self.roots, missing, LBA_MAX, &mut held).await?,
-                }
-            };
-            until = until.min(end).min(tree.end);
-            leaves.push(Leaf { tree: *tree, page });
+            let leaf = self.search(LBA_MAX, |held| self.pages.descend(tree, lba, held)).await?;
+            until = until.min(leaf.end).min(tree.end);
+            leaves.push(Leaf { tree: *tree, page: leaf.child.page });
         }
         Ok((leaves, until))
     }
 
     /// The blocks from the first to the last entry of a leaf in `range`, which that leaf covers; at most [`BLOCKS_AT_ONCE`].
     async fn entries(&self, tree: &Tree, range: Range<u64>) -> Result<Option<Range<u64>>, IndexError> {
-        let mut held = Held::new();
-        let page = loop {
-            match self.pages.leaf(tree, range.start, &held)? {
-                Ok((page, _)) => break page,
-                Err(missing) => self.pages.fetch(&self.roots, missing, range.end, &mut held).await?,
-            }
-        };
+        let (page, _) = self.search(range.end, |held| self.pages.leaf(tree, range.start, held)).await?;
         let end_of = |row| page.value(LBA, row).saturating_add(page.value(ZEROES, row).max(1));
         let first = (page.last_at_most(range.start).unwrap_or(0)..page.rows()).find(|&row| end_of(row) > range.start);
         let start = first.map(|row| page.value(LBA, row).max(range.start)).filter(|&start| start < range.end);

@@ -14,7 +14,7 @@ use super::overlay::{DeltaCursor, Overlay, TreeCursor};
 use super::pages::{Held, Pages, Roots};
 use super::plan::{Plan, Planner, Step, Upkeep};
 use super::rewrite::Rewriter;
-use super::segments::{NextList, Segments};
+use super::segments::NextList;
 use super::sorted::Sorted;
 use super::writer::Writer;
 use super::{Index, State, live_pages, lookup};
@@ -302,14 +302,10 @@ impl Index {
             let freed = if erased { self.all_tree_bytes(roots) } else { BTreeMap::new() };
             let mut counts = merger.counts.finish();
             if erased {
-                self.erase_counts(&mut counts);
+                self.add_counts(&mut counts, -1);
             }
-            return Ok(NewTrees {
-                trees: tree.map(|tree| (tree, false)).into_iter().collect(),
-                untouched: 0,
-                counts,
-                freed,
-            });
+            let trees = tree.map(|tree| (tree, false)).into_iter().collect();
+            return Ok(NewTrees { trees, untouched: 0, counts, freed });
         }
         let runs = &trees[..plan.runs];
         let cursors = runs.iter().map(|tree| TreeCursor::new(pages.clone(), Arc::clone(roots), tree)).collect();
@@ -423,10 +419,10 @@ impl Index {
         freed
     }
 
-    /// All trees went: every count starts from nothing.
-    pub(super) fn erase_counts(&self, counts: &mut BTreeMap<u64, i64>) {
-        for (number, live) in self.state().segments.live_counts() {
-            *counts.entry(number).or_default() -= i64::try_from(live).unwrap_or(i64::MAX);
+    /// Adds the counts of the installed trees, or with a `sign` of -1 takes them off.
+    pub(super) fn add_counts(&self, counts: &mut BTreeMap<u64, i64>, sign: i64) {
+        for line in self.state().segments.all_lines().iter().filter(|line| line.live > 0 && !line.is_pack()) {
+            *counts.entry(line.number).or_default() += sign * i64::try_from(line.live).unwrap_or(i64::MAX);
         }
     }
 
@@ -476,8 +472,8 @@ pub(super) async fn lookup_trees(
 ) -> Result<u64, IndexError> {
     let (mut held, mut reads) = (Held::new(), 0);
     let mut sweep = lookup::Sweep::new(pages, roots, open);
-    while let Err(missing) = sweep.fill(range.start.0, out, &held)? {
-        pages.fetch(roots, missing, sweep.end().min(LBA_MAX), &mut held).await?;
+    while let Err(stop) = sweep.fill(range.start.0, out, &held) {
+        pages.fetch(roots, stop, sweep.end().min(LBA_MAX), &mut held).await?;
         reads += 1;
     }
     Ok(reads)
@@ -516,12 +512,4 @@ async fn write_root(mut root: Root, mut writer: Writer<'_>) -> Result<(Root, Che
         border: root.border,
     };
     Ok((root, checkpoint))
-}
-
-impl Segments {
-    /// Listed data segments and their counts.
-    pub fn live_counts(&self) -> Vec<(u64, u64)> {
-        let referenced = self.all_lines().iter().filter(|line| line.live > 0 && !line.is_pack());
-        referenced.map(|line| (line.number, line.live)).collect()
-    }
 }

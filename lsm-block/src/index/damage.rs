@@ -4,7 +4,7 @@
 use super::entry::{Found, IndexError};
 use super::format::{PageKind, PageRef};
 use super::lookup::{self, InDelta, Sweep};
-use super::pages::{Held, Pages, Roots, read_root};
+use super::pages::{Held, Pages, Roots, Stop, read_root};
 use super::{Index, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -153,11 +153,15 @@ async fn fill_with_gaps(
 ) -> Result<Vec<Range<u64>>, IndexError> {
     let (mut sweep, mut held) = (Sweep::new(pages, roots, open).without_summaries(), Held::new());
     let (mut gone, mut gaps) = (BTreeSet::new(), Vec::<Range<u64>>::new());
-    while let Err(missing) = sweep.fill(start, out, &held)? {
+    while let Err(stop) = sweep.fill(start, out, &held) {
+        let missing = match stop {
+            Stop::Missing(missing) => missing,
+            Stop::Failed(error) => return Err(error),
+        };
         let (PageRef { number, offset, .. }, end) = (missing.child.page, missing.end);
         if !gone.contains(&(number, offset)) {
             // Without read-ahead: a lost neighbour must not fail this page.
-            match pages.fetch(roots, missing, 0, &mut held).await {
+            match pages.fetch(roots, Stop::Missing(missing), 0, &mut held).await {
                 Ok(()) => continue,
                 Err(error) if error.kind() == ErrorKind::Corrupt => drop(gone.insert((number, offset))),
                 Err(error) => return Err(error),

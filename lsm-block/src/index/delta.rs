@@ -113,7 +113,7 @@ impl Presence {
 /// Changes since a point in the log. The newest version of a block wins, whatever the order in which they come; of equal
 /// versions the later one.
 #[derive(Default)]
-pub(super) struct Delta {
+pub(crate) struct Delta {
     tables: Box<[HashTable<Slot>]>,
     len: usize,
     /// Of them those that lie below as well: data that has moved.
@@ -280,7 +280,7 @@ impl Delta {
     }
 
     /// The zeroed range that covers `lba`, or the first one behind it: its start (not before `lba`) and itself.
-    pub fn zero_from(&self, lba: u64) -> Option<(u64, Zero)> {
+    pub(super) fn zero_from(&self, lba: u64) -> Option<(u64, Zero)> {
         let covering = self.zeroes.range(..=lba).next_back().filter(|(_, zero)| zero.end > lba);
         covering.or_else(|| self.zeroes.range(lba..).next()).map(|(&start, &zero)| (start.max(lba), zero))
     }

@@ -3,13 +3,12 @@
 //! A page is a header, a table of columns and the columns, each a frame of reference: `base + row[width]`. The columns of
 //! a page are as wide as its values need, up to eight bytes, so nothing can wrap. In memory a page is packed more tightly.
 
-use super::entry::{LBA_MAX, NUMBER_MAX, POSITIONS_MAX, PageError};
+use super::entry::{IndexError, LBA_MAX, NUMBER_MAX, POSITIONS_MAX, PageError};
 use super::origins::{ORIGINS_MAX, Origin, Origins};
 use super::packed::Packed;
 use crate::segment::tags::Protection;
 use std::ops::Range;
-use xsan_types::bytes::{u16_at, u32_at, u64_at};
-use xsan_types::name::SEGMENT_NAME_BYTES;
+use xsan_types::bytes::{Reader, u16_at, u32_at, u64_at};
 use xsan_types::{Crc32c, Generation, SEGMENT_BYTES_MAX, SegmentName, Sequence, Version, VolumeId, crc32c};
 
 /// First bytes of a page.
@@ -142,6 +141,11 @@ impl PageRef {
         (self.number, self.offset) > (other.number, other.offset)
     }
 
+    /// The error for this page.
+    pub fn error(&self, error: PageError) -> IndexError {
+        IndexError::Page { number: self.number, offset: u64::from(self.offset) * PAGE_ALIGN, error }
+    }
+
     /// Bytes it takes in its segment.
     pub fn footprint(&self) -> u64 {
         u64::from(self.bytes).next_multiple_of(PAGE_ALIGN)
@@ -160,6 +164,12 @@ pub struct Child {
 }
 
 impl Child {
+    /// From a row of an inner page.
+    pub fn from_row([first, number, offset, bytes, crc, blocks]: InnerRow) -> Self {
+        let page = PageRef { number, offset: offset as u32, bytes: bytes as u32, crc: Crc32c(crc as u32) };
+        Self { first, page, blocks }
+    }
+
     /// As a row of an inner page.
     pub fn row(&self) -> InnerRow {
         let page = &self.page;
@@ -255,11 +265,15 @@ fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
     out[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
-/// CRC-32C of `bytes` with the four bytes at `at` taken as zero.
-fn crc_without(bytes: &[u8], at: usize) -> Option<Crc32c> {
-    let mut copy = bytes.to_vec();
-    copy.get_mut(at..at + 4)?.fill(0);
-    Some(crc32c(&copy))
+/// Verifies what pages and roots have in common, given where their length and their checksum are. `bytes` has a whole header.
+fn verify(bytes: &[u8], magic: u32, bytes_at: usize, crc_at: usize) -> Result<(), PageError> {
+    (u32_at(bytes, bytes_at).map(u64::from) == Some(bytes.len() as u64)).ok_or(PageError::Length)?;
+    (u32_at(bytes, MAGIC_AT) == Some(magic)).ok_or(PageError::Magic)?;
+    let mut without_crc = bytes.to_vec();
+    put(&mut without_crc, crc_at, &[0; 4]);
+    (u32_at(bytes, crc_at) == Some(crc32c(&without_crc).0)).ok_or(PageError::Checksum)?;
+    let version = u16_at(bytes, VERSION_AT).unwrap_or(0);
+    (version == INDEX_VERSION).ok_or(PageError::Version(version))
 }
 
 /// A column as it is stored.
@@ -305,7 +319,7 @@ impl Page {
         let sound = match kind {
             PageKind::Leaf => page.leaf_is_sound(),
             PageKind::Inner => page.inner_is_sound(),
-            PageKind::Live => page.is_ascending() && (0..page.rows()).all(|row| live_row_is_sound(&page.live_row(row))),
+            PageKind::Live => page.is_ascending() && (0..page.rows()).all(|row| live_row_is_sound(&page.row(row))),
             PageKind::Correction => page.is_ascending(),
         };
         if sound { Ok(page) } else { Err(PageError::Content) }
@@ -321,19 +335,8 @@ impl Page {
 
     fn structure(bytes: &[u8], kind: PageKind, level: u8, at: Location) -> Result<Self, PageError> {
         let u32_of = |at| u32_at(bytes, at).ok_or(PageError::Length);
-        if !(HEADER_BYTES..=LIVE_PAGE_BYTES_MAX).contains(&bytes.len()) || u32_of(BYTES_AT)? as usize != bytes.len() {
-            return Err(PageError::Length);
-        }
-        if u32_of(MAGIC_AT)? != PAGE_MAGIC {
-            return Err(PageError::Magic);
-        }
-        if crc_without(bytes, CRC_AT) != Some(Crc32c(u32_of(CRC_AT)?)) {
-            return Err(PageError::Checksum);
-        }
-        match u16_at(bytes, VERSION_AT) {
-            Some(INDEX_VERSION) => {}
-            found => return Err(PageError::Version(found.unwrap_or(0))),
-        }
+        (HEADER_BYTES..=LIVE_PAGE_BYTES_MAX).contains(&bytes.len()).ok_or(PageError::Length)?;
+        verify(bytes, PAGE_MAGIC, BYTES_AT, CRC_AT)?;
         if bytes[COMPRESSION_AT] != 0 || bytes[ENCRYPTION_AT] != 0 || u32_of(FLAGS_AT)? != 0 {
             return Err(PageError::Feature);
         }
@@ -398,7 +401,7 @@ impl Page {
     fn inner_is_sound(&self) -> bool {
         let mut before = None;
         (0..self.rows()).all(|row| {
-            let [first, _, offset, bytes, crc, blocks] = self.inner_row(row);
+            let [first, _, offset, bytes, crc, blocks] = self.row(row);
             let sound = before < Some(first)
                 && first < LBA_MAX
                 && blocks <= LBA_MAX
@@ -441,30 +444,19 @@ impl Page {
         self.columns.value(column, row)
     }
 
-    fn row<const N: usize>(&self, row: usize) -> [u64; N] {
+    /// A row of a page that has `N` columns.
+    pub fn row<const N: usize>(&self, row: usize) -> [u64; N] {
         std::array::from_fn(|column| self.value(column, row))
-    }
-
-    /// A row of a leaf.
-    pub fn leaf_row(&self, row: usize) -> LeafRow {
-        self.row(row)
-    }
-
-    /// A row of an inner page.
-    pub fn inner_row(&self, row: usize) -> InnerRow {
-        self.row(row)
-    }
-
-    /// A row of the live list.
-    pub fn live_row(&self, row: usize) -> LiveRow {
-        self.row(row)
     }
 
     /// A pointer of an inner page.
     pub fn child(&self, row: usize) -> Child {
-        let [first, number, offset, bytes, crc, blocks] = self.inner_row(row);
-        let page = PageRef { number, offset: offset as u32, bytes: bytes as u32, crc: Crc32c(crc as u32) };
-        Child { first, page, blocks }
+        Child::from_row(self.row(row))
+    }
+
+    /// The first block behind what that pointer covers, if the page covers those before `end`.
+    pub fn end_of(&self, row: usize, end: u64) -> u64 {
+        if row + 1 < self.rows() { self.value(0, row + 1) } else { end }
     }
 
     /// Version of a leaf's entry.
@@ -510,6 +502,13 @@ pub struct Tree {
     pub blocks: u64,
     /// Bytes of its pages, padding included.
     pub page_bytes: u64,
+}
+
+impl Tree {
+    /// The pointer to its root page.
+    pub fn root(&self) -> Child {
+        Child { first: self.first, page: self.page, blocks: self.blocks }
+    }
 }
 
 /// A page of the live list.
@@ -624,13 +623,9 @@ fn put_page_ref(out: &mut Vec<u8>, page: &PageRef) {
     out.extend_from_slice(&page.crc.0.to_le_bytes());
 }
 
-fn page_ref_at(bytes: &[u8], at: usize) -> Option<PageRef> {
-    Some(PageRef {
-        number: u64_at(bytes, at)?,
-        offset: u32_at(bytes, at + 8)?,
-        bytes: u32_at(bytes, at + 12)?,
-        crc: Crc32c(u32_at(bytes, at + 16)?),
-    })
+fn read_page_ref(from: &mut Reader, bytes_max: usize) -> Option<PageRef> {
+    let page = PageRef { number: from.u64()?, offset: from.u32()?, bytes: from.u32()?, crc: Crc32c(from.u32()?) };
+    (HEADER_BYTES..=bytes_max).contains(&(page.bytes as usize)).then_some(page)
 }
 
 impl Root {
@@ -713,19 +708,8 @@ impl Root {
     pub fn parse(bytes: &[u8], at: Location) -> Result<Self, PageError> {
         let u32_of = |at| u32_at(bytes, at).ok_or(PageError::Length);
         let u64_of = |at| u64_at(bytes, at).ok_or(PageError::Length);
-        if bytes.len() < ROOT_HEADER_BYTES || u32_of(ROOT_BYTES_AT)? as usize != bytes.len() {
-            return Err(PageError::Length);
-        }
-        if u32_of(MAGIC_AT)? != ROOT_MAGIC {
-            return Err(PageError::Magic);
-        }
-        if crc_without(bytes, ROOT_CRC_AT) != Some(Crc32c(u32_of(ROOT_CRC_AT)?)) {
-            return Err(PageError::Checksum);
-        }
-        match u16_at(bytes, VERSION_AT) {
-            Some(INDEX_VERSION) => {}
-            found => return Err(PageError::Version(found.unwrap_or(0))),
-        }
+        (bytes.len() >= ROOT_HEADER_BYTES).ok_or(PageError::Length)?;
+        verify(bytes, ROOT_MAGIC, ROOT_BYTES_AT, ROOT_CRC_AT)?;
         let flags = u64_of(ROOT_FLAGS_AT)?;
         let (is_encrypted, clean_from) = (flags & FLAG_ENCRYPTED != 0, u64_of(ROOT_CLEAN_FROM_AT)?);
         let is_known =
@@ -752,31 +736,24 @@ impl Root {
             sequence: Sequence(u64_of(ROOT_HORIZON_AT + 8)?),
         };
         let [holds, has_ages, has_packs] = [FLAG_PINS, FLAG_AGES, FLAG_PACKS].map(|flag| flags & flag != 0);
-        let border = u64_of(ROOT_BORDER_AT)?;
-        let mut root =
-            Self { border, horizon, holds, has_ages, has_packs, is_encrypted, clean_from, ..Self::default() };
-        root.unfetched = u64_of(ROOT_UNFETCHED_AT)?..u64_of(ROOT_UNFETCHED_AT + 8)?;
-        let mut at_byte = ROOT_HEADER_BYTES;
-        for _ in 0..segments {
-            root.segments.push(index_segment_at(bytes, at_byte).ok_or(PageError::Length)?);
-            at_byte += ROOT_SEGMENT_BYTES;
-        }
-        for _ in 0..trees {
-            root.trees.push(tree_at(bytes, at_byte).ok_or(PageError::Content)?);
-            at_byte += ROOT_TREE_BYTES;
-        }
-        for _ in 0..live {
-            root.live.push(live_page_at(bytes, at_byte).ok_or(PageError::Content)?);
-            at_byte += ROOT_LIVE_BYTES;
-        }
-        for _ in 0..origins {
-            root.origins.push(Origin { volume: VolumeId(u64_of(at_byte)?), last: u64_of(at_byte + 8)? });
-            at_byte += ROOT_ORIGIN_BYTES;
-        }
-        for _ in 0..corrections {
-            root.corrections.push(correction_page_at(bytes, at_byte).ok_or(PageError::Content)?);
-            at_byte += ROOT_CORRECTION_BYTES;
-        }
+        let tables = &mut Reader::new(&bytes[ROOT_HEADER_BYTES..]);
+        let root = Self {
+            border: u64_of(ROOT_BORDER_AT)?,
+            horizon,
+            segments: read_table(tables, segments, read_segment)?,
+            trees: read_table(tables, trees, read_tree)?,
+            live: read_table(tables, live, read_live_page)?,
+            origins: read_table(tables, origins, |from| {
+                Some(Origin { volume: VolumeId(from.u64()?), last: from.u64()? })
+            })?,
+            corrections: read_table(tables, corrections, read_correction_page)?,
+            holds,
+            has_ages,
+            has_packs,
+            is_encrypted,
+            clean_from,
+            unfetched: u64_of(ROOT_UNFETCHED_AT)?..u64_of(ROOT_UNFETCHED_AT + 8)?,
+        };
         if root.is_sound(at.volume) { Ok(root) } else { Err(PageError::Content) }
     }
 
@@ -801,51 +778,32 @@ impl Root {
     }
 }
 
-fn index_segment_at(bytes: &[u8], at: usize) -> Option<IndexSegment> {
-    let name: &[u8; SEGMENT_NAME_BYTES] = bytes.get(at..at + SEGMENT_NAME_BYTES)?.try_into().ok()?;
-    let at = at + SEGMENT_NAME_BYTES;
-    Some(IndexSegment {
-        name: SegmentName::from_bytes(name),
-        bytes: u64_at(bytes, at)?,
-        live: u64_at(bytes, at + 8)?,
-        holes: u64_at(bytes, at + 16)?,
-        held: u64_at(bytes, at + 24)?,
-    })
+fn read_table<T>(from: &mut Reader, count: usize, line: fn(&mut Reader) -> Option<T>) -> Result<Vec<T>, PageError> {
+    (0..count).map(|_| line(from).ok_or(PageError::Content)).collect()
 }
 
-fn tree_at(bytes: &[u8], at: usize) -> Option<Tree> {
-    let page = page_ref_at(bytes, at)?;
-    let level = u8::try_from(u32_at(bytes, at + 20)?).ok()?;
-    let value = |index: usize| u64_at(bytes, at + 24 + index * 8);
-    let tree = Tree {
-        page,
-        level,
-        first: value(0)?,
-        end: value(1)?,
-        entries: value(2)?,
-        blocks: value(3)?,
-        page_bytes: value(4)?,
-    };
-    let sound = level < LEVELS_MAX
-        && tree.first < tree.end
-        && tree.end <= LBA_MAX
-        && tree.entries.max(tree.blocks) <= LBA_MAX
-        && tree.page_bytes <= TREE_BYTES_MAX
-        && (HEADER_BYTES..=TREE_PAGE_BYTES_MAX).contains(&(page.bytes as usize));
-    sound.then_some(tree)
+fn read_segment(from: &mut Reader) -> Option<IndexSegment> {
+    let name = SegmentName::from_bytes(&from.array()?);
+    Some(IndexSegment { name, bytes: from.u64()?, live: from.u64()?, holes: from.u64()?, held: from.u64()? })
 }
 
-fn live_page_at(bytes: &[u8], at: usize) -> Option<LivePage> {
-    let page = page_ref_at(bytes, at)?;
-    let sound = (HEADER_BYTES..=LIVE_PAGE_BYTES_MAX).contains(&(page.bytes as usize));
-    sound.then_some(LivePage { page, rows: u32_at(bytes, at + 20)?, first: u64_at(bytes, at + 24)? })
+fn read_tree(from: &mut Reader) -> Option<Tree> {
+    let (page, level) = (read_page_ref(from, TREE_PAGE_BYTES_MAX)?, u8::try_from(from.u32()?).ok()?);
+    let (first, end, entries, blocks, page_bytes) = (from.u64()?, from.u64()?, from.u64()?, from.u64()?, from.u64()?);
+    let _reserved = from.take(16)?;
+    let is_sound =
+        level < LEVELS_MAX && first < end && end.max(entries).max(blocks) <= LBA_MAX && page_bytes <= TREE_BYTES_MAX;
+    is_sound.then_some(Tree { page, level, first, end, entries, blocks, page_bytes })
 }
 
-fn correction_page_at(bytes: &[u8], at: usize) -> Option<CorrectionPage> {
-    let (page, column) = (page_ref_at(bytes, at)?, u32_at(bytes, at + 20)? as usize);
-    let (first, last) = (u64_at(bytes, at + 24)?, u64_at(bytes, at + 32)?);
-    let fits = (HEADER_BYTES..=LIVE_PAGE_BYTES_MAX).contains(&(page.bytes as usize));
-    (fits && column < LIVE_COLUMNS && first <= last).then_some(CorrectionPage { page, column, first, last })
+fn read_live_page(from: &mut Reader) -> Option<LivePage> {
+    Some(LivePage { page: read_page_ref(from, LIVE_PAGE_BYTES_MAX)?, rows: from.u32()?, first: from.u64()? })
+}
+
+fn read_correction_page(from: &mut Reader) -> Option<CorrectionPage> {
+    let (page, column) = (read_page_ref(from, LIVE_PAGE_BYTES_MAX)?, from.u32()? as usize);
+    let (first, last) = (from.u64()?, from.u64()?);
+    (column < LIVE_COLUMNS && first <= last).then_some(CorrectionPage { page, column, first, last })
 }
 
 #[cfg(test)]

@@ -1,9 +1,7 @@
 //! Reads and writes the pages of a live list, with their corrections (docs/design/index.md#corrections).
 
 use super::entry::{IndexError, PageError};
-use super::format::{
-    CorrectionPage, LIVE_NUMBER, LivePage, LiveRow, PAGE_ALIGN, Page, PageKind, PageRef, live_row_is_sound,
-};
+use super::format::{CorrectionPage, LIVE_COLUMNS, LIVE_NUMBER, LivePage, LiveRow, Page, PageKind, live_row_is_sound};
 use super::live_plan::{ListPlan, Moved, Part, paginate};
 use super::pages::{Pages, Roots};
 use super::writer::Writer;
@@ -15,10 +13,6 @@ use xsan_env::yield_now;
 /// Pages that are read at once.
 const PAGES_AHEAD: usize = 64;
 
-fn damaged(page: &PageRef) -> IndexError {
-    IndexError::Page { number: page.number, offset: u64::from(page.offset) * PAGE_ALIGN, error: PageError::Content }
-}
-
 /// Takes a vector, because a stream over borrowing closures would not be `Send`.
 fn in_order<F: Future>(reads: Vec<F>) -> impl Stream<Item = F::Output> {
     futures::stream::iter(reads).buffered(PAGES_AHEAD)
@@ -27,7 +21,7 @@ fn in_order<F: Future>(reads: Vec<F>) -> impl Stream<Item = F::Output> {
 async fn read_correction(pages: &Pages, roots: &Roots, at: &CorrectionPage) -> Result<Arc<Page>, IndexError> {
     let page = pages.read(&roots.segments, &at.page, PageKind::Correction, 0).await?;
     let is_sound = (page.value(0, 0), page.value(0, page.rows() - 1)) == (at.first, at.last);
-    if is_sound { Ok(page) } else { Err(damaged(&at.page)) }
+    if is_sound { Ok(page) } else { Err(at.page.error(PageError::Content)) }
 }
 
 /// The corrected lines of a root from number `from` on, in order.
@@ -40,9 +34,9 @@ pub(super) async fn read(pages: &Pages, roots: &Roots, from: u64) -> Result<Vec<
     while let Some((live, page)) = reads.try_next().await? {
         let follows = rows.last().is_none_or(|last| last[LIVE_NUMBER] < live.first);
         if !follows || page.rows() != live.rows as usize || page.value(LIVE_NUMBER, 0) != live.first {
-            return Err(damaged(&live.page));
+            return Err(live.page.error(PageError::Content));
         }
-        rows.extend((0..page.rows()).map(|row| page.live_row(row)).filter(|row| row[LIVE_NUMBER] >= from));
+        rows.extend((0..page.rows()).map(|row| page.row::<LIVE_COLUMNS>(row)).filter(|row| row[LIVE_NUMBER] >= from));
     }
 
     let wanted = root.corrections.iter().filter(|one| one.last >= from);
@@ -65,7 +59,7 @@ pub(super) async fn read(pages: &Pages, roots: &Roots, from: u64) -> Result<Vec<
     let mut is_kept = is_kept.into_iter();
     rows.retain(|_| is_kept.next() == Some(true));
     match root.corrections.last() {
-        Some(last) if !rows.iter().all(live_row_is_sound) => Err(damaged(&last.page)),
+        Some(last) if !rows.iter().all(live_row_is_sound) => Err(last.page.error(PageError::Content)),
         _ => Ok(rows),
     }
 }

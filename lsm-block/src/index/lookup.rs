@@ -4,9 +4,9 @@
 //! page that is not in memory stops the sweep; it goes on where it was when the page is there.
 
 use super::delta::Delta;
-use super::entry::{Found, IndexError, Place, StatusRun};
+use super::entry::{Found, Place, StatusRun};
 use super::format::{CRC, NUMBER, POSITION, Page, UNFETCHED, ZEROES};
-use super::pages::{Held, Missing, Pages, Roots, first_row};
+use super::pages::{Held, Pages, Roots, Stop, first_row};
 use super::unfetched::RANGES_MAX;
 use std::ops::Range;
 use std::sync::Arc;
@@ -162,7 +162,7 @@ impl<'a> Sweep<'a> {
     }
 
     /// The next stretch that some tree knows, in order of blocks; everything between stretches is a hole.
-    fn next(&mut self, held: &Held) -> Result<Result<Option<Stretch>, Missing>, IndexError> {
+    fn next(&mut self, held: &Held) -> Result<Option<Stretch>, Stop> {
         while let Some((index, start, end)) = self.stack.pop() {
             let Some(tree) = self.roots.root.trees.get(index) else { continue };
             if end <= tree.first || start >= tree.end {
@@ -179,16 +179,10 @@ impl<'a> Sweep<'a> {
                 continue;
             }
             let leaf = match index < self.summarized {
-                true => self.pages.leaf_of_run(tree, start..end, held)?,
-                false => self.pages.leaf(tree, start, held)?.map(|(page, end)| (Some(page), end)),
+                true => self.pages.leaf_of_run(tree, start..end, held),
+                false => self.pages.leaf(tree, start, held).map(|(page, end)| (Some(page), end)),
             };
-            let (page, leaf_end) = match leaf {
-                Ok(found) => found,
-                Err(missing) => {
-                    self.stack.push((index, start, end));
-                    return Ok(Err(missing));
-                }
-            };
+            let (page, leaf_end) = leaf.inspect_err(|_| self.stack.push((index, start, end)))?;
             let leaf_end = leaf_end.min(end);
             if leaf_end < end {
                 self.stack.push((index, leaf_end, end));
@@ -205,21 +199,16 @@ impl<'a> Sweep<'a> {
                         self.stack.push((index + 1, start, stretch.start));
                         continue;
                     }
-                    return Ok(Ok(Some(stretch)));
+                    return Ok(Some(stretch));
                 }
             }
         }
-        Ok(Ok(None))
+        Ok(None)
     }
 
-    /// Fills `out`, whose first block is `start`. `Err`: a page is missing; call again when it is there.
-    pub fn fill(&mut self, start: u64, out: &mut [Found], held: &Held) -> Result<Result<(), Missing>, IndexError> {
-        loop {
-            let stretch = match self.next(held)? {
-                Ok(Some(stretch)) => stretch,
-                Ok(None) => return Ok(Ok(())),
-                Err(missing) => return Ok(Err(missing)),
-            };
+    /// Fills `out`, whose first block is `start`.
+    pub fn fill(&mut self, start: u64, out: &mut [Found], held: &Held) -> Result<(), Stop> {
+        while let Some(stretch) = self.next(held)? {
             if stretch.is_unfetched {
                 out[(stretch.start - start) as usize..(stretch.end - start) as usize].fill(Found::Unfetched);
             }
@@ -229,6 +218,7 @@ impl<'a> Sweep<'a> {
                 out[at] = Found::Data { place: place(page, row), version: page.version(row) };
             }
         }
+        Ok(())
     }
 
     /// Gives up the blocks that wait for a missing page, which covers those before `page_end`. Returns them.
@@ -247,31 +237,27 @@ impl<'a> Sweep<'a> {
     }
 
     /// Adds the unfetched ranges, until there are [`RANGES_MAX`].
-    pub fn unfetched(&mut self, ranges: &mut Vec<Range<u64>>, held: &Held) -> Result<Result<(), Missing>, IndexError> {
-        while ranges.len() < RANGES_MAX {
-            match (self.next(held)?, ranges.last_mut()) {
-                (Ok(Some(stretch)), _) if !stretch.is_unfetched => {}
-                (Ok(Some(stretch)), Some(last)) if last.end == stretch.start => last.end = stretch.end,
-                (Ok(Some(stretch)), _) => ranges.push(stretch.start..stretch.end),
-                (Ok(None), _) => break,
-                (Err(missing), _) => return Ok(Err(missing)),
+    pub fn unfetched(&mut self, ranges: &mut Vec<Range<u64>>, held: &Held) -> Result<(), Stop> {
+        while ranges.len() < RANGES_MAX
+            && let Some(stretch) = self.next(held)?
+        {
+            match ranges.last_mut() {
+                _ if !stretch.is_unfetched => {}
+                Some(last) if last.end == stretch.start => last.end = stretch.end,
+                _ => ranges.push(stretch.start..stretch.end),
             }
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// Adds the stretches to a map of runs.
-    pub fn runs(&mut self, runs: &mut Runs, held: &Held) -> Result<Result<(), Missing>, IndexError> {
-        while !runs.is_full() {
-            match self.next(held)? {
-                Ok(Some(stretch)) => {
-                    runs.add(stretch.start, stretch.end, stretch.row.is_none() && !stretch.is_unfetched);
-                }
-                Ok(None) => return Ok(Ok(())),
-                Err(missing) => return Ok(Err(missing)),
-            }
+    pub fn runs(&mut self, runs: &mut Runs, held: &Held) -> Result<(), Stop> {
+        while !runs.is_full()
+            && let Some(stretch) = self.next(held)?
+        {
+            runs.add(stretch.start, stretch.end, stretch.row.is_none() && !stretch.is_unfetched);
         }
-        Ok(Ok(()))
+        Ok(())
     }
 }
 

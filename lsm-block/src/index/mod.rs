@@ -65,7 +65,7 @@ pub use garbage::PassLimits;
 pub(crate) use garbage::{Cleanable, LIVE_PART_MAX};
 pub(crate) use ledger::Sample;
 pub(crate) use missing::{GroupHoles, mask_of};
-pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
+pub(crate) use newest::{NewestChange, begins_index_segment};
 pub(crate) use packed::Packed;
 pub(crate) use packs::Forward;
 pub use packs::{MapRef, SegmentLocation};
@@ -79,8 +79,9 @@ use crate::segment::tags::Protection;
 use crate::store::SegmentStore;
 use checkpoint::Built;
 use damage::Damage;
-use delta::{Delta, REGION_BLOCKS};
-use format::{Location, PAGE_ALIGN, Root};
+pub(crate) use delta::Delta;
+use delta::REGION_BLOCKS;
+use format::{LiveRow, Location, PAGE_ALIGN, Root};
 use lookup::{InDelta, Runs, Sweep};
 use origins::Origins;
 use pages::{Held as HeldPages, Pages, Roots};
@@ -122,6 +123,7 @@ pub struct Index {
     is_hurried: AtomicBool,
 }
 
+#[derive(Default)]
 struct State {
     /// Changes since the last freeze.
     active: Delta,
@@ -157,30 +159,6 @@ struct State {
 }
 
 impl State {
-    fn new(segments: Segments, roots: Roots) -> Self {
-        Self {
-            active: Delta::new(roots.horizon()),
-            frozen: None,
-            unfetched: roots.root.unfetched.clone(),
-            frozen_unfetched: None,
-            scanned: Scanned::new(&roots),
-            policy: Policy::default(),
-            roots: Arc::new(roots),
-            segments,
-            pins: Pins::default(),
-            usage: Usage::default(),
-            is_compaction_futile: false,
-            expects_pin: false,
-            flattens: false,
-            reads_less: false,
-            damage: Damage::default(),
-            built: None,
-            drawn: Vec::new(),
-            dead: Vec::new(),
-            replaced: Vec::new(),
-        }
-    }
-
     /// Blocks that were holes in the last checkpoint, at most.
     fn newer_blocks(&self) -> u64 {
         (self.active.new_blocks() + self.frozen.as_ref().map_or(0, |frozen| frozen.new_blocks())) as u64
@@ -213,18 +191,21 @@ impl Index {
     /// The index of a volume that never had a checkpoint: all holes.
     pub fn new(volume: VolumeId, store: Arc<dyn SegmentStore>, cache: Arc<PageCache>) -> Self {
         let origins = Origins::new(volume, &[]);
-        let state = Mutex::new(State::new(Segments::new(origins.clone()), Roots::new(None, Root::default())));
-        Self {
-            volume,
-            origins,
-            store,
-            cache,
-            policy: Policy::default(),
-            state,
-            counting: <_>::default(),
-            scanning: <_>::default(),
-            is_hurried: <_>::default(),
-        }
+        Self::of(volume, Pages { origins, store, cache }, Roots::default(), &[])
+    }
+
+    /// The index of a checkpoint whose live list has these `rows`.
+    fn of(volume: VolumeId, Pages { origins, store, cache }: Pages, roots: Roots, rows: &[LiveRow]) -> Self {
+        let state = Mutex::new(State {
+            active: Delta::new(roots.horizon()),
+            unfetched: roots.root.unfetched.clone(),
+            scanned: Scanned::new(&roots),
+            segments: Segments::load(origins.clone(), &roots.root, rows),
+            roots: Arc::new(roots),
+            ..State::default()
+        });
+        let (policy, counting, scanning, is_hurried) = Default::default();
+        Self { volume, origins, store, cache, policy, state, counting, scanning, is_hurried }
     }
 
     /// With another policy for its checkpoints.
@@ -260,32 +241,19 @@ impl Index {
         has_live_list: bool,
     ) -> Result<Self, IndexError> {
         let SegmentName { number, volume: writer, .. } = root.segment;
-        let (pages, roots) = open_root(&store, &cache, root).await?;
+        let (mut pages, roots) = open_root(&store, &cache, root).await?;
         let rows = if has_live_list { live_pages::read(&pages, &roots, 0).await? } else { Vec::new() };
-        let mut origins = pages.origins;
         if writer != volume {
             let last = rows.last().map_or(0, |row| row[0]).max(number);
-            origins = origins.of_clone(volume, last);
+            pages.origins = pages.origins.of_clone(volume, last);
         }
-        let mut segments = Segments::load(origins.clone(), &roots.root, &rows);
+        let index = Self::of(volume, pages, roots, &rows);
         drop(rows);
         if writer != volume {
-            segments.drop_dead();
+            index.state().segments.drop_dead();
         }
-        let mut state = State::new(segments, roots);
-        state.update_usage();
-        let state = Mutex::new(state);
-        Ok(Self {
-            volume,
-            origins,
-            store,
-            cache,
-            policy: Policy::default(),
-            state,
-            counting: <_>::default(),
-            scanning: <_>::default(),
-            is_hurried: <_>::default(),
-        })
+        index.state().update_usage();
+        Ok(index)
     }
 
     /// The trees of any checkpoint of the volume, without its live list.
@@ -342,7 +310,7 @@ impl Index {
         }
         let pages = self.pages();
         let mut sweep = Sweep::new(&pages, &roots, &rest.open);
-        let done = matches!(sweep.fill(range.start.0, out, &HeldPages::new()), Ok(Ok(())));
+        let done = sweep.fill(range.start.0, out, &HeldPages::new()).is_ok();
         lookup::settle_copies(range.start.0, &rest.copies, out);
         done
     }
@@ -397,10 +365,9 @@ impl Index {
                 match piece {
                     Piece::Known { start, end, hole } => runs.add(start, end, hole),
                     Piece::InTrees { start, end } => {
-                        let mut held = HeldPages::new();
-                        let mut sweep = Sweep::new(&pages, &roots, &[(start, end)]);
-                        while let Err(missing) = sweep.runs(&mut runs, &held)? {
-                            pages.fetch(&roots, missing, sweep.end(), &mut held).await?;
+                        let (mut sweep, mut held) = (Sweep::new(&pages, &roots, &[(start, end)]), HeldPages::new());
+                        while let Err(stop) = sweep.runs(&mut runs, &held) {
+                            pages.fetch(&roots, stop, sweep.end(), &mut held).await?;
                         }
                     }
                 }

@@ -2,7 +2,7 @@
 
 use super::Index;
 use super::delta::Delta;
-use super::entry::{Change, Place};
+use super::entry::Place;
 use super::format::{PAGE_MAGIC, ROOT_MAGIC};
 use xsan_types::Version;
 
@@ -10,28 +10,18 @@ use xsan_types::Version;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NewestChange {
     pub version: Version,
-    /// See [`Change::number`].
+    /// See [`Change::number`](super::Change::number).
     pub number: u64,
     /// `None`: the block was zeroed.
     pub place: Option<Place>,
 }
 
-/// Changes in any order. The newest version of a block wins; of equal versions the one added last.
-pub(crate) struct NewestChanges(Delta);
-
-impl NewestChanges {
-    pub fn new() -> Self {
-        Self(Delta::new(Version::default()))
-    }
-
-    pub fn add(&mut self, change: &Change) {
-        self.0.apply(change);
-    }
-
-    pub fn get(&self, lba: u64) -> Option<NewestChange> {
+impl Delta {
+    /// The newest change of a block.
+    pub(crate) fn newest_change(&self, lba: u64) -> Option<NewestChange> {
         let data =
-            self.0.get(lba).map(|(version, place)| NewestChange { version, number: place.number, place: Some(place) });
-        let zero = self.0.zero_from(lba).filter(|(start, _)| *start == lba);
+            self.get(lba).map(|(version, place)| NewestChange { version, number: place.number, place: Some(place) });
+        let zero = self.zero_from(lba).filter(|(start, _)| *start == lba);
         let zero = zero.map(|(_, zero)| NewestChange { version: zero.version, number: zero.number, place: None });
         zero.into_iter().chain(data).max_by_key(|change| change.version)
     }

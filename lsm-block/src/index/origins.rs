@@ -14,7 +14,7 @@ pub struct Origin {
 }
 
 /// Tells by its number whose a segment is.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Origins {
     own: VolumeId,
     /// By number; `None` for all volumes that are no clones.

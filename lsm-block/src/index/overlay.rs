@@ -5,7 +5,7 @@ use super::build::Counts;
 use super::delta::Delta;
 use super::entry::{IndexError, Place};
 use super::format::{
-    CRC, Child, GENERATION, LBA, LeafRow, NUMBER, POSITION, Page, PageRef, SEQUENCE, Tree, UNFETCHED, ZEROES,
+    CRC, GENERATION, LBA, LeafRow, NUMBER, POSITION, Page, PageRef, SEQUENCE, Tree, UNFETCHED, ZEROES,
 };
 use super::pages::{Pages, Roots};
 use super::sorted::Sorted;
@@ -141,7 +141,7 @@ impl TreeCursor {
             if let Some(leaf) = self.leaves.front() {
                 if self.row < leaf.rows() {
                     self.row += 1;
-                    return Ok(Some(Item::from_row(&leaf.leaf_row(self.row - 1))));
+                    return Ok(Some(Item::from_row(&leaf.row(self.row - 1))));
                 }
                 self.leaves.pop_front();
                 self.row = 0;
@@ -164,9 +164,8 @@ impl TreeCursor {
             }
             let level = page.level() - 1;
             let count = if level == 0 { READ_AHEAD.min(page.rows() - *row) } else { 1 };
-            let children: Vec<Child> = (*row..*row + count).map(|row| page.child(row)).collect();
+            let children: Vec<PageRef> = (*row..*row + count).map(|row| page.child(row).page).collect();
             *row += count;
-            let children: Vec<_> = children.iter().map(|child| child.page).collect();
             self.enter(&children, level).await?;
             return Ok(true);
         }

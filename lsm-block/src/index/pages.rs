@@ -16,6 +16,7 @@ use xsan_types::{CheckpointRef, Crc32c, Version, crc32c};
 const READ_AHEAD: usize = 16;
 
 /// A registered root in memory: its trees, and the segments their pages lie in.
+#[derive(Default)]
 pub(super) struct Roots {
     pub at: Option<CheckpointRef>,
     pub root: Root,
@@ -51,20 +52,21 @@ impl Roots {
     }
 }
 
-/// A page that is not in memory, and the pointers behind it on its parent.
-pub(super) struct Missing {
+/// Where a search has arrived in a tree.
+pub(super) struct Descent {
     pub child: Child,
     /// The first block behind what it covers.
     pub end: u64,
     level: u8,
+    /// The page that has the pointer, and its row.
     siblings: Option<(Arc<Page>, usize)>,
 }
 
-/// The pointer to a leaf, where the next one begins, and the page that it stands on.
-struct Way {
-    child: Child,
-    end: u64,
-    siblings: Option<(Arc<Page>, usize)>,
+/// Why a search without I/O has no answer.
+pub(super) enum Stop {
+    /// This page is not in memory. The search can go on after [`Pages::fetch`].
+    Missing(Descent),
+    Failed(IndexError),
 }
 
 /// A leaf if it is needed, and the first block behind what it covers.
@@ -130,13 +132,12 @@ impl Pages {
     ) -> Result<Arc<Page>, IndexError> {
         let segment = segments.get(&page.number).ok_or(IndexError::Unlisted { number: page.number })?;
         let offset = u64::from(page.offset) * PAGE_ALIGN;
-        let wrong = |error| IndexError::Page { number: page.number, offset, error };
         if offset.checked_add(page.bytes.into()).is_none_or(|end| end > segment.bytes) {
-            return Err(wrong(PageError::Length));
+            return Err(page.error(PageError::Length));
         }
         let read = SegmentRead::metadata(segment.name, segment.bytes, offset, page.bytes, page.crc);
         let bytes = read_stored(&*self.store, read).await?;
-        let page = Page::parse(&bytes, kind, level, self.location(page)).map_err(wrong)?;
+        let page = Page::parse(&bytes, kind, level, self.location(page)).map_err(|error| page.error(error))?;
         Ok(Arc::new(page))
     }
 
@@ -200,8 +201,12 @@ impl Pages {
         self.store.read(SegmentRead { check: Check::Unverified, ..read }).await.ok()
     }
 
-    /// Reads what a search misses, and the leaves behind it that lie before `end`.
-    pub async fn fetch(&self, roots: &Roots, missing: Missing, end: u64, held: &mut Held) -> Result<(), IndexError> {
+    /// Reads the page at which a search has stopped, and the leaves behind it that lie before `end`. A failure is passed on.
+    pub async fn fetch(&self, roots: &Roots, stop: Stop, end: u64, held: &mut Held) -> Result<(), IndexError> {
+        let missing = match stop {
+            Stop::Missing(missing) => missing,
+            Stop::Failed(error) => return Err(error),
+        };
         let mut wanted = vec![missing.child];
         if let (0, Some((parent, row))) = (missing.level, &missing.siblings) {
             let behind = (row + 1..parent.rows()).map(|row| parent.child(row)).take_while(|child| child.first < end);
@@ -223,72 +228,40 @@ impl Pages {
     }
 
     /// The leaf of `tree` that would hold `lba`, and the first block behind what it covers.
-    pub fn leaf(&self, tree: &Tree, lba: u64, held: &Held) -> Result<Result<(Arc<Page>, u64), Missing>, IndexError> {
-        match self.way(tree, lba, held)? {
-            Ok(way) => self.leaf_at(way, held),
-            Err(missing) => Ok(Err(missing)),
-        }
+    pub fn leaf(&self, tree: &Tree, lba: u64, held: &Held) -> Result<(Arc<Page>, u64), Stop> {
+        self.page_at(self.descend(tree, lba, held)?, held)
     }
 
-    fn leaf_at(&self, way: Way, held: &Held) -> Result<Result<(Arc<Page>, u64), Missing>, IndexError> {
-        let Way { child, end, siblings } = way;
-        match self.cached(&child.page, held) {
-            Some(page) => Ok(Ok((checked(page, &child.page, 0)?, end))),
-            None => Ok(Err(Missing { child, end, level: 0, siblings })),
-        }
+    fn page_at(&self, at: Descent, held: &Held) -> Result<(Arc<Page>, u64), Stop> {
+        let Some(page) = self.cached(&at.child.page, held) else { return Err(Stop::Missing(at)) };
+        Ok((checked(page, &at.child.page, at.level).map_err(Stop::Failed)?, at.end))
     }
 
     /// As [`Pages::leaf`] for the first of `blocks`, in a run. Most blocks are in no run, so the leaf is not needed, and not
     /// returned, if its summary has none of them.
-    pub fn leaf_of_run(
-        &self,
-        run: &Tree,
-        blocks: std::ops::Range<u64>,
-        held: &Held,
-    ) -> Result<Result<MaybeLeaf, Missing>, IndexError> {
-        let way = match self.way(run, blocks.start, held)? {
-            Ok(way) => way,
-            Err(missing) => return Ok(Err(missing)),
-        };
-        let key = self.key(&way.child.page);
+    pub fn leaf_of_run(&self, run: &Tree, blocks: std::ops::Range<u64>, held: &Held) -> Result<MaybeLeaf, Stop> {
+        let at = self.descend(run, blocks.start, held)?;
+        let key = self.key(&at.child.page);
         let summary = self.cache.summary(&key);
         if summary.as_ref().is_some_and(|summary| first_row(summary, blocks.start, blocks.end).is_none()) {
-            return Ok(Ok((None, way.end)));
+            return Ok((None, at.end));
         }
-        Ok(self.leaf_at(way, held)?.map(|(leaf, end)| {
-            if summary.is_none() {
-                self.cache.insert_summary(key, &leaf);
-            }
-            (Some(leaf), end)
-        }))
+        let (leaf, end) = self.page_at(at, held)?;
+        if summary.is_none() {
+            self.cache.insert_summary(key, &leaf);
+        }
+        Ok((Some(leaf), end))
     }
 
     /// As [`Pages::leaf`], without the leaf itself.
-    pub fn leaf_of(&self, tree: &Tree, lba: u64, held: &Held) -> Result<Result<(PageRef, u64), Missing>, IndexError> {
-        Ok(self.way(tree, lba, held)?.map(|way| (way.child.page, way.end)))
-    }
-
-    fn way(&self, tree: &Tree, lba: u64, held: &Held) -> Result<Result<Way, Missing>, IndexError> {
-        let mut child = Child { first: tree.first, page: tree.page, blocks: tree.blocks };
-        let mut level = tree.level;
-        let mut end = u64::MAX;
-        let mut siblings = None;
-        loop {
-            if level == 0 {
-                return Ok(Ok(Way { child, end, siblings }));
-            }
-            let Some(page) = self.cached(&child.page, held) else {
-                return Ok(Err(Missing { child, end, level, siblings }));
-            };
-            let page = checked(page, &child.page, level)?;
+    pub fn descend(&self, tree: &Tree, lba: u64, held: &Held) -> Result<Descent, Stop> {
+        let mut at = Descent { child: tree.root(), end: u64::MAX, level: tree.level, siblings: None };
+        for level in (0..tree.level).rev() {
+            let (page, end) = self.page_at(at, held)?;
             let row = page.last_at_most(lba).unwrap_or(0);
-            if row + 1 < page.rows() {
-                end = page.value(0, row + 1);
-            }
-            child = page.child(row);
-            siblings = Some((page, row));
-            level -= 1;
+            at = Descent { child: page.child(row), end: page.end_of(row, end), level, siblings: Some((page, row)) };
         }
+        Ok(at)
     }
 }
 
@@ -304,6 +277,5 @@ fn checked(found: Arc<Page>, page: &PageRef, level: u8) -> Result<Arc<Page>, Ind
     if found.level() == level && found.is_tree() {
         return Ok(found);
     }
-    let offset = u64::from(page.offset) * PAGE_ALIGN;
-    Err(IndexError::Page { number: page.number, offset, error: PageError::Misplaced })
+    Err(page.error(PageError::Misplaced))
 }

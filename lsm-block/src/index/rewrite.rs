@@ -4,9 +4,7 @@
 
 use super::damage::Damage;
 use super::entry::IndexError;
-use super::format::{
-    Child, InnerRow, LeafRow, Location, PAGE_ALIGN, Page, PageKind, PageRef, ROOT_MAGIC, Size, Tree, ZEROES,
-};
+use super::format::{Child, InnerRow, LeafRow, Location, PAGE_ALIGN, Page, PageRef, ROOT_MAGIC, Size, Tree};
 use super::overlay::Item;
 use super::pages::{Held, Pages, Roots};
 use super::writer::Writer;
@@ -88,15 +86,14 @@ impl<'a, 'b> Rewriter<'a, 'b> {
     /// A tree with the same entries.
     pub async fn tree(&mut self, tree: &Tree) -> Result<Tree, IndexError> {
         self.tree_bytes = tree.page_bytes;
-        let root = Child { first: tree.first, page: tree.page, blocks: tree.blocks };
-        let top = self.subtree(root, tree.level, u64::MAX).await?;
+        let top = self.subtree(tree.root(), tree.level, u64::MAX).await?;
         Ok(self.join(tree, top).await?.unwrap_or(*tree))
     }
 
     /// What a run has from block `from` on. So many of its `entries` end before that.
     pub async fn without_prefix(&mut self, run: &Tree, from: u64, entries: u64) -> Result<Option<Tree>, IndexError> {
         self.tree_bytes = run.page_bytes;
-        let top = self.suffix(Child { first: run.first, page: run.page, blocks: run.blocks }, run.level, from).await?;
+        let top = self.suffix(run.root(), run.level, from).await?;
         self.join(&Tree { entries: run.entries.saturating_sub(entries), ..*run }, top).await
     }
 
@@ -118,11 +115,7 @@ impl<'a, 'b> Rewriter<'a, 'b> {
     }
 
     /// The pages that replace one without the blocks before `from`. With `u64::MAX`, no leaf is read.
-    fn suffix<'c>(&'c mut self, child: Child, level: u8, from: u64) -> BoxFuture<'c, Result<Vec<Child>, IndexError>>
-    where
-        'a: 'c,
-        'b: 'c,
-    {
+    fn suffix(&mut self, child: Child, level: u8, from: u64) -> BoxFuture<'_, Result<Vec<Child>, IndexError>> {
         Box::pin(async move {
             if child.first >= from {
                 return Ok(vec![child]);
@@ -133,10 +126,9 @@ impl<'a, 'b> Rewriter<'a, 'b> {
             }
             let page = self.pages.tree_page(&self.roots.segments, &child.page, level).await?;
             if level == 0 {
-                let items =
-                    (0..page.rows()).map(|row| Item::from_row(&page.leaf_row(row))).filter(|item| item.end > from);
+                let items = (0..page.rows()).map(|row| Item::from_row(&page.row(row))).filter(|item| item.end > from);
                 let rows: Vec<LeafRow> = items.map(|item| Item { start: item.start.max(from), ..item }.row()).collect();
-                return self.write_rows(0, &rows, |row| u64::from(row[ZEROES] == 0)).await;
+                return self.write_rows(0, &rows).await;
             }
             let mut children = Vec::new();
             for row in 0..page.rows() {
@@ -149,11 +141,7 @@ impl<'a, 'b> Rewriter<'a, 'b> {
     }
 
     /// The pages that replace one that covers the blocks before `end`; at least one.
-    fn subtree<'c>(&'c mut self, child: Child, level: u8, end: u64) -> BoxFuture<'c, Result<Vec<Child>, IndexError>>
-    where
-        'a: 'c,
-        'b: 'c,
-    {
+    fn subtree(&mut self, child: Child, level: u8, end: u64) -> BoxFuture<'_, Result<Vec<Child>, IndexError>> {
         Box::pin(async move {
             let mut moves = self.victims.contains(&child.page.number);
             let has_key = |keys: &BTreeSet<u64>| keys.range(child.first..).next().is_some_and(|key| *key < end);
@@ -162,14 +150,13 @@ impl<'a, 'b> Rewriter<'a, 'b> {
             let Some(page) = page else { return Ok(vec![child]) };
             yield_now().await;
             if level == 0 {
-                let rows: Vec<LeafRow> = (0..page.rows()).map(|row| page.leaf_row(row)).collect();
+                let rows: Vec<LeafRow> = (0..page.rows()).map(|row| page.row(row)).collect();
                 self.free(&child.page);
-                return Ok(vec![Child { page: self.write(0, &rows).await?, ..child }]);
+                return Ok(vec![Child { page: self.write(0, &rows).await?.page, ..child }]);
             }
             let mut children = Vec::with_capacity(page.rows());
             for row in 0..page.rows() {
-                let end = if row + 1 < page.rows() { page.value(0, row + 1) } else { end };
-                let new = self.subtree(page.child(row), level - 1, end).await?;
+                let new = self.subtree(page.child(row), level - 1, page.end_of(row, end)).await?;
                 moves |= new != [page.child(row)];
                 children.extend(new);
             }
@@ -198,16 +185,11 @@ impl<'a, 'b> Rewriter<'a, 'b> {
 
     async fn write_inner(&mut self, level: u8, children: &[Child]) -> Result<Vec<Child>, IndexError> {
         let rows: Vec<InnerRow> = children.iter().map(Child::row).collect();
-        self.write_rows(level, &rows, |&[.., blocks]| blocks).await
+        self.write_rows(level, &rows).await
     }
 
     /// Changed rows may need wider columns, so those of one page may fill several.
-    async fn write_rows<const N: usize>(
-        &mut self,
-        level: u8,
-        rows: &[[u64; N]],
-        blocks_of: fn(&[u64; N]) -> u64,
-    ) -> Result<Vec<Child>, IndexError> {
+    async fn write_rows<const N: usize>(&mut self, level: u8, rows: &[[u64; N]]) -> Result<Vec<Child>, IndexError> {
         let fit = |count: usize| rows.chunks(count).all(|rows| Size::of(rows).bytes() <= self.page_bytes_max);
         let mut count = rows.len().max(1);
         while count > 2 && !fit(count) {
@@ -215,16 +197,15 @@ impl<'a, 'b> Rewriter<'a, 'b> {
         }
         let mut written = Vec::new();
         for rows in rows.chunks(count) {
-            let blocks = rows.iter().map(blocks_of).fold(0, u64::saturating_add);
-            written.push(Child { first: rows[0][0], page: self.write(level, rows).await?, blocks });
+            written.push(self.write(level, rows).await?);
         }
         Ok(written)
     }
 
-    async fn write<const N: usize>(&mut self, level: u8, rows: &[[u64; N]]) -> Result<PageRef, IndexError> {
-        let page = self.writer.page(PageKind::of_tree(level), level, rows, false).await?;
-        self.tree_bytes = self.tree_bytes.saturating_add(page.footprint());
-        Ok(page)
+    async fn write<const N: usize>(&mut self, level: u8, rows: &[[u64; N]]) -> Result<Child, IndexError> {
+        let child = self.writer.tree_page(level, rows, false).await?;
+        self.tree_bytes = self.tree_bytes.saturating_add(child.page.footprint());
+        Ok(child)
     }
 
     fn free(&mut self, page: &PageRef) {

@@ -26,10 +26,8 @@ impl Index {
         let past = Self::open(self.volume, Arc::clone(&self.store), Arc::clone(&self.cache), to).await?;
         let past_roots = Arc::clone(&past.state().roots);
         let mut counts = BTreeMap::new();
-        for (number, live) in past.state().segments.live_counts() {
-            *counts.entry(number).or_default() += i64::try_from(live).unwrap_or(i64::MAX);
-        }
-        self.erase_counts(&mut counts);
+        past.add_counts(&mut counts, 1);
+        self.add_counts(&mut counts, -1);
         let next = Next {
             border,
             horizon: frozen.newest.max(roots.horizon()),

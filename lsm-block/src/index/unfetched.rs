@@ -57,8 +57,8 @@ impl Index {
                 Piece::Known { .. } => None,
             });
             let (mut sweep, mut held) = (Sweep::new(&pages, &roots, &open.collect::<Vec<_>>()), Held::new());
-            while let Err(missing) = sweep.unfetched(&mut ranges, &held)? {
-                pages.fetch(&roots, missing, sweep.end(), &mut held).await?;
+            while let Err(stop) = sweep.unfetched(&mut ranges, &held) {
+                pages.fetch(&roots, stop, sweep.end(), &mut held).await?;
             }
             xsan_env::yield_now().await;
         }

@@ -30,11 +30,6 @@ impl Index {
         self.state().flattens = false;
     }
 
-    /// New segments are in this pool.
-    pub fn set_home(&self, home: PoolId) {
-        self.set_pools(home, None);
-    }
-
     /// New segments are in `home`, and those of the index possibly in `index_pool`.
     pub fn set_pools(&self, home: PoolId, index_pool: Option<PoolId>) {
         let mut state = self.state();

@@ -55,25 +55,15 @@ pub(super) struct Stored {
     pub is_degraded: bool,
 }
 
-/// The part of [`Stored`] that the members of a pack add up to.
-#[derive(Clone, Copy)]
-struct Contents {
-    members: usize,
-    oldest: u64,
-    needed: Option<u64>,
-    map_bytes: u64,
-    is_leaving: bool,
-}
-
-impl Contents {
-    /// With a newer member.
+impl Stored {
+    /// With a newer member of the same pack.
     fn and(self, more: Self) -> Self {
         Self {
             members: self.members + more.members,
-            oldest: self.oldest,
             needed: self.needed.zip(more.needed).map(|(sum, more)| sum.saturating_add(more)),
             map_bytes: self.map_bytes.saturating_add(more.map_bytes),
             is_leaving: self.is_leaving || more.is_leaving,
+            ..self
         }
     }
 }
@@ -124,23 +114,24 @@ impl State {
     /// In the order of their numbers. What is dead in a bucket costs less than reading what is alive, so cold ones are left out.
     pub(super) fn stored_in(&self, numbers: &RangeInclusive<u64>) -> impl Iterator<Item = Stored> + use<'_> {
         let is_large = self.is_large();
-        let contents = |line: &Line| Contents {
+        let alone = |line: &Line| Stored {
+            line: *line,
             members: line.is_member().into(),
             oldest: line.number,
             needed: self.counted_of(line).map(|needed| needed.blocks),
             map_bytes: map_bytes(line.footer_offset / BLOCK_BYTES),
             is_leaving: self.segments.is_leaving(line.number),
+            is_pinned: line.number <= self.pins.newest(),
+            is_packed: false,
+            is_degraded: false,
         };
         let is_stored = |line: &&Line| self.segments.is_own(line.number) && !line.is_member() && !line.is_cold;
         self.segments.lines_in(numbers).iter().filter(is_stored).map(move |line| {
-            let of_members = || self.segments.members_of(line.number).map(contents).reduce(Contents::and);
-            let Contents { members, oldest, needed, map_bytes, is_leaving } =
-                line.is_pack().then(of_members).flatten().unwrap_or_else(|| contents(line));
-            let needed = needed.filter(|_| self.segments.is_packable(line));
-            let is_pinned = oldest <= self.pins.newest();
-            let is_packed = (is_pinned || is_large && needed.is_some());
-            let is_degraded = self.segments.missing().get(line.number) != 0;
-            Stored { line: *line, members, oldest, needed, map_bytes, is_leaving, is_pinned, is_packed, is_degraded }
+            let of_members = || self.segments.members_of(line.number).map(alone).reduce(Stored::and);
+            let sum = line.is_pack().then(of_members).flatten().unwrap_or_else(|| alone(line));
+            let needed = sum.needed.filter(|_| self.segments.is_packable(line));
+            let is_packed = sum.is_pinned || is_large && needed.is_some();
+            Stored { line: *line, needed, is_packed, is_degraded: self.segments.missing().get(line.number) != 0, ..sum }
         })
     }
 

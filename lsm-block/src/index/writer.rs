@@ -2,7 +2,7 @@
 
 use super::cache::{PageCache, PageKey};
 use super::entry::IndexError;
-use super::format::{IndexSegment, Location, PAGE_ALIGN, Page, PageKind, PageRef, encode};
+use super::format::{Child, IndexSegment, Location, PAGE_ALIGN, Page, PageKind, PageRef, ZEROES, encode};
 use crate::store::{Holes, SegmentStore, StoreResult};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,16 +48,8 @@ impl<'a> Writer<'a> {
         cache: &'a PageCache,
         names: &'a mut (dyn FnMut() -> SegmentName + Send),
     ) -> Self {
-        Self {
-            store,
-            cache,
-            names,
-            open: None,
-            sealing: None,
-            segments: BTreeMap::new(),
-            is_run: false,
-            replaced: Vec::new(),
-        }
+        let (open, sealing, segments, replaced) = Default::default();
+        Self { store, cache, names, open, sealing, segments, is_run: false, replaced }
     }
 
     /// Where the next `length` bytes will lie.
@@ -124,8 +116,7 @@ impl<'a> Writer<'a> {
         let page = self.append(&bytes);
         assert_eq!((page.number, page.offset), (at.number, at.offset), "a page lies where it says");
         // Pages below that contradict each other, although their checksums hold, would do so here again: no root names them.
-        let wrong = |error| IndexError::Page { number: at.number, offset: u64::from(at.offset) * PAGE_ALIGN, error };
-        let parsed = Page::parse(&bytes, kind, level, at).map_err(wrong)?;
+        let parsed = Page::parse(&bytes, kind, level, at).map_err(|error| page.error(error))?;
         let key = PageKey { at, crc: page.crc };
         if self.is_run && kind == PageKind::Leaf {
             self.cache.insert_summary(key, &parsed);
@@ -134,6 +125,18 @@ impl<'a> Writer<'a> {
             self.cache.insert(key, Arc::new(parsed), hot);
         }
         Ok(page)
+    }
+
+    /// Writes a page of a tree, and returns the pointer to it.
+    pub async fn tree_page<const N: usize>(
+        &mut self,
+        level: u8,
+        rows: &[[u64; N]],
+        hot: bool,
+    ) -> Result<Child, IndexError> {
+        let page = self.page(PageKind::of_tree(level), level, rows, hot).await?;
+        let blocks = rows.iter().map(|row| if level == 0 { u64::from(row[ZEROES] == 0) } else { row[N - 1] });
+        Ok(Child { first: rows[0][0], page, blocks: blocks.fold(0, u64::saturating_add) })
     }
 
     async fn seal(&mut self) -> Result<(), IndexError> {

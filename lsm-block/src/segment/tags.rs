@@ -125,9 +125,10 @@ impl FromIterator<BlockTag> for Tags {
 }
 
 /// Which data blocks of a sealed segment are encrypted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protection {
     /// None, and its footer has no tags.
+    #[default]
     Plain = 0,
     /// All.
     Encrypted = 1,

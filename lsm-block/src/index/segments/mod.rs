@@ -23,7 +23,7 @@ use crate::segment::tags::Protection;
 use next::{Pending, Tally, differences};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
-use sums::{Running, Saved, Sums};
+use sums::{Sums, Term};
 use xsan_types::{BLOCK_BYTES, Crc32c, Generation, PgId, PoolId, SealedSegment, SegmentName, ShardIndex};
 
 /// In the columns of ages: nothing is known.
@@ -34,7 +34,7 @@ const COLD: u64 = 1;
 const MINOR: u16 = 1 << LIVE_HOLES | 1 << LIVE_TOUCHED;
 
 /// A data segment of the live list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Line {
     pub number: u64,
     generation: Generation,
@@ -137,6 +137,7 @@ impl Line {
 }
 
 /// Every listed segment.
+#[derive(Default)]
 pub(super) struct Segments {
     origins: Origins,
     /// The pool of new segments; `None`: nobody has said.
@@ -155,8 +156,12 @@ pub(super) struct Segments {
     pub is_encrypted: bool,
     /// That of the installed root.
     pub clean_from: u64,
-    running: Running,
+    /// Over the data segments, as of now.
+    running: Sums,
+    /// Those of the last checkpoint, with the index and the segments that were sealed since.
     sums: Sums,
+    elsewhere: Elsewhere,
+    plain: Plain,
     missing: Missing,
 }
 
@@ -172,30 +177,11 @@ pub(super) fn first_of<'a>(lines: impl Iterator<Item = &'a Line>, bytes_max: u64
 }
 
 impl Segments {
-    pub fn new(origins: Origins) -> Self {
-        let (sums, missing, leaving, members, pending, tally) = Default::default();
-        Self {
-            origins,
-            home: None,
-            index_pool: None,
-            lines: Vec::new(),
-            members,
-            pending,
-            tally,
-            leaving,
-            index: BTreeMap::new(),
-            is_encrypted: false,
-            clean_from: 0,
-            running: Running::default(),
-            sums,
-            missing,
-        }
-    }
-
     /// From the pages of a root, whose rows are in order and checked. The first release wrote other things where pins and
     /// ages stand now: `root` says what counts.
     pub fn load(origins: Origins, root: &Root, rows: &[LiveRow]) -> Self {
-        let mut segments = Self { is_encrypted: root.is_encrypted, clean_from: root.clean_from, ..Self::new(origins) };
+        let mut segments =
+            Self { origins, is_encrypted: root.is_encrypted, clean_from: root.clean_from, ..Self::default() };
         segments.lines.reserve_exact(rows.len());
         for row in rows {
             let [number, generation, pool, group, bytes, footer_offset, crc, live, holes, touched, cold, held, pack] =
@@ -220,16 +206,13 @@ impl Segments {
                 },
                 pack,
                 map_position,
-                surveyed: 0,
                 visible: u32::MAX,
                 live,
                 held: if root.holds { held } else { 0 },
                 touched: if is_aged { touched } else { 0 },
-                is_read: false,
                 is_cold,
                 needs_shards: !is_cold,
-                unsaved: 0,
-                fresh: false,
+                ..Line::default()
             };
             line.unsaved = differences(&segments.row(&line), row);
             // What the first release wrote as an age must be gone before a root has ages.
@@ -307,14 +290,14 @@ impl Segments {
     }
 
     pub fn plain(&self) -> Plain {
-        self.sums.plain
+        self.plain
     }
 
     /// Returns whether that is new.
     pub fn set_encrypted(&mut self) -> bool {
         let is_new = !std::mem::replace(&mut self.is_encrypted, true);
         if is_new {
-            self.sums.plain = self.count_plain();
+            self.plain = self.count_plain();
         }
         is_new
     }
@@ -322,11 +305,11 @@ impl Segments {
     pub fn set_home(&mut self, home: PoolId, index_pool: Option<PoolId>) {
         (self.home, self.index_pool) = (Some(home), index_pool);
         self.running = self.sum_of_all_lines();
-        self.sums.elsewhere = self.count_elsewhere();
+        self.elsewhere = self.count_elsewhere();
     }
 
     pub fn elsewhere(&self) -> Elsewhere {
-        self.sums.elsewhere
+        self.elsewhere
     }
 
     /// Whether it is the volume's own, and not at home.
@@ -352,17 +335,17 @@ impl Segments {
 
     /// Entries of the installed trees.
     pub fn live_blocks(&self) -> u64 {
-        self.sums.live
+        self.sums.get(Term::Live)
     }
 
     /// Bytes of the volume's own segments on devices, before redundancy.
     pub fn stored_bytes(&self) -> u64 {
-        self.sums.bytes
+        self.sums.get(Term::Bytes)
     }
 
     /// Bytes that the volume itself does not need, if so many blocks are alive that the last checkpoint has not counted.
     pub fn dead_bytes(&self, newer_blocks: u64) -> u64 {
-        let Sums { bytes, own_live, cold_live, .. } = self.sums;
+        let [bytes, own_live, cold_live] = [Term::Bytes, Term::OwnLive, Term::ColdLive].map(|term| self.sums.get(term));
         let live = own_live.saturating_sub(cold_live).saturating_add(newer_blocks).saturating_mul(BLOCK_BYTES);
         bytes.saturating_add(self.saved_bytes(newer_blocks)).saturating_sub(live)
     }
@@ -370,22 +353,24 @@ impl Segments {
     /// By so much live data takes less of [`Segments::stored_bytes`], because it is compressed.
     /// `newer_blocks` count as those of fresh segments do on average.
     pub fn saved_bytes(&self, newer_blocks: u64) -> u64 {
-        let Saved { bytes, of_bytes } = self.sums.fresh;
+        let [saved, bytes, of_bytes] =
+            [Term::SavedBytes, Term::FreshSavedBytes, Term::FreshBytes].map(|term| self.sums.get(term));
         let newer = newer_blocks.saturating_mul(BLOCK_BYTES).min(of_bytes);
-        self.sums
-            .saved_bytes
-            .saturating_add((u128::from(newer) * u128::from(bytes) / u128::from(of_bytes.max(1))) as u64)
+        saved.saturating_add((u128::from(newer) * u128::from(bytes) / u128::from(of_bytes.max(1))) as u64)
     }
 
     /// Bytes of the volume's own segments in the pool's bucket, and of the live data in them.
     pub fn cold_bytes(&self) -> (u64, u64) {
-        (self.sums.cold_bytes, self.sums.cold_live.saturating_mul(BLOCK_BYTES))
+        (self.sums.get(Term::ColdBytes), self.sums.get(Term::ColdLive).saturating_mul(BLOCK_BYTES))
     }
 
     /// Bytes of live data in segments of other volumes, and of the index's live pages there.
     pub fn borrowed_bytes(&self) -> (u64, u64) {
         let pages = self.index.values().filter(|one| !self.origins.is_own(one.name.number));
-        ((self.sums.live - self.sums.own_live).saturating_mul(BLOCK_BYTES), pages.map(|one| one.live).sum())
+        (
+            (self.live_blocks() - self.sums.get(Term::OwnLive)).saturating_mul(BLOCK_BYTES),
+            pages.map(|one| one.live).sum(),
+        )
     }
 
     /// Whether the trees have entries in segments of other volumes, even hidden ones.
@@ -544,26 +529,20 @@ impl Segments {
             footer_offset: sealed.footer_offset,
             footer_crc: sealed.footer_crc,
             protection,
-            pack: 0,
-            map_position: 0,
-            surveyed: 0,
             visible: u32::MAX,
-            live: 0,
-            held: 0,
-            touched: 0,
-            is_read: false,
-            is_cold: false,
             needs_shards: true,
             unsaved: NEW,
             fresh: true,
+            ..Line::default()
         };
         self.lines.insert(at, line);
         self.tally.add(&line);
         self.count(at, 1);
         self.schedule(at);
-        self.sums.bytes = self.sums.bytes.saturating_add(line.bytes);
-        self.sums.fresh.add(&line);
-        self.sums.elsewhere.segments += u64::from(self.is_elsewhere(name.number, name.pg));
+        self.sums.add(Term::Bytes, line.bytes);
+        self.sums.add(Term::FreshSavedBytes, line.footer_offset.saturating_sub(line.bytes));
+        self.sums.add(Term::FreshBytes, line.footer_offset);
+        self.elsewhere.segments += u64::from(self.is_elsewhere(name.number, name.pg));
         self.missing.set(name.number, name.pg, mask_of(holes));
         if protection != Protection::Plain {
             self.set_encrypted();
@@ -610,29 +589,22 @@ impl Segments {
 
     /// A segment that is stored under its name.
     pub fn get(&self, number: u64) -> Option<SegmentRecord> {
-        let missing = self.missing.get(number);
-        let holes = holes_of(missing);
-        if let Some(one) = self.index.get(&number) {
-            let sealed = SealedSegment {
-                name: one.name,
-                bytes: one.bytes,
-                footer_offset: one.bytes,
-                footer_crc: Crc32c(0),
-                holes: missing,
-            };
-            return Some(SegmentRecord {
-                sealed,
-                live: one.live,
-                holes,
-                kind: SegmentKind::Index,
-                is_cold: false,
-                needs_shards: true,
-            });
+        let mask = self.missing.get(number);
+        let holes = holes_of(mask);
+        if let Some(&IndexSegment { name, bytes, live, .. }) = self.index.get(&number) {
+            let sealed = SealedSegment { name, bytes, footer_offset: bytes, footer_crc: Crc32c(0), holes: mask };
+            let kind = SegmentKind::Index;
+            return Some(SegmentRecord { sealed, live, holes, kind, is_cold: false, needs_shards: true });
         }
-        let line = self.line(number).filter(|line| !line.is_member())?;
-        let sealed = self.sealed_of(line);
-        let Line { live, is_cold, needs_shards, .. } = *line;
-        Some(SegmentRecord { sealed, live, holes, kind: SegmentKind::Data, is_cold, needs_shards })
+        let line @ &Line { live, is_cold, needs_shards, .. } = self.line(number).filter(|line| !line.is_member())?;
+        Some(SegmentRecord {
+            sealed: self.sealed_of(line),
+            live,
+            holes,
+            kind: SegmentKind::Data,
+            is_cold,
+            needs_shards,
+        })
     }
 
     pub(super) fn missing(&self) -> &Missing {

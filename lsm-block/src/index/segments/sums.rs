@@ -6,52 +6,24 @@ use crate::index::unwanted::Elsewhere;
 use crate::segment::tags::Protection;
 use xsan_types::BLOCK_BYTES;
 
-/// What compression saves of so many plain bytes.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Saved {
-    pub bytes: u64,
-    pub of_bytes: u64,
-}
-
-impl Saved {
-    /// All blocks of a segment count.
-    pub fn add(&mut self, line: &Line) {
-        self.bytes = self.bytes.saturating_add(line.footer_offset.saturating_sub(line.bytes));
-        self.of_bytes = self.of_bytes.saturating_add(line.footer_offset);
-    }
-}
-
-/// The sums of the last checkpoint, and the segments that were sealed since.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Sums {
-    /// Entries of the installed trees that are not known to be hidden.
-    pub live: u64,
-    /// Bytes of the volume's own segments.
-    pub bytes: u64,
-    /// Live blocks in the volume's own segments.
-    pub own_live: u64,
-    /// Of them those that are cold…
-    pub cold_live: u64,
-    /// …and the bytes of their segments, which are no part of `bytes`.
-    pub cold_bytes: u64,
-    /// What compression saves of the live blocks in `bytes`.
-    pub saved_bytes: u64,
-    /// The same of segments whose live blocks no checkpoint has counted.
-    pub fresh: Saved,
-    pub elsewhere: Elsewhere,
-    pub plain: Plain,
-}
-
-/// The data segments' part of a field of [`Sums`].
+/// One of the sums.
 #[derive(Clone, Copy)]
-enum Term {
+pub(super) enum Term {
+    /// Entries of the installed trees that are not known to be hidden.
     Live,
+    /// Bytes of the volume's own segments.
     Bytes,
+    /// Live blocks in the volume's own segments.
     OwnLive,
+    /// Of them those that are cold…
     ColdLive,
+    /// …and the bytes of their segments, which are no part of `Bytes`.
     ColdBytes,
+    /// What compression saves of the live blocks in `Bytes`.
     SavedBytes,
+    /// The same of segments whose live blocks no checkpoint has counted…
     FreshSavedBytes,
+    /// …and their plain bytes.
     FreshBytes,
     Elsewhere,
     ElsewhereLiveBytes,
@@ -62,13 +34,17 @@ enum Term {
     PlainLiveBytes,
 }
 
-/// The present value of each [`Term`]. They are wide, because a damaged list may say anything.
+/// The value of each [`Term`]. They are wide, because a damaged list may say anything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Running([i128; Term::PlainLiveBytes as usize + 1]);
+pub(super) struct Sums([i128; Term::PlainLiveBytes as usize + 1]);
 
-impl Running {
-    fn get(&self, term: Term) -> u64 {
+impl Sums {
+    pub fn get(&self, term: Term) -> u64 {
         self.0[term as usize].try_into().unwrap_or(u64::MAX)
+    }
+
+    pub fn add(&mut self, term: Term, value: u64) {
+        self.0[term as usize] += i128::from(value);
     }
 }
 
@@ -123,10 +99,10 @@ impl Segments {
     }
 
     /// The running sums, from all lines.
-    pub(super) fn sum_of_all_lines(&self) -> Running {
-        let mut running = Running::default();
+    pub(super) fn sum_of_all_lines(&self) -> Sums {
+        let mut running = Sums::default();
         for line in &self.lines {
-            self.each_term(line, |term, value| running.0[term as usize] += i128::from(value));
+            self.each_term(line, |term, value| running.add(term, value));
         }
         running
     }
@@ -135,19 +111,9 @@ impl Segments {
     pub fn add_up(&mut self) {
         #[cfg(test)]
         assert_eq!(self.running, self.sum_of_all_lines(), "a change of a line was not counted");
-        let running = &self.running;
-        let index = self.index.values().filter(|one| self.is_own(one.name.number));
-        self.sums = Sums {
-            live: running.get(Term::Live),
-            bytes: index.map(|one| one.bytes).fold(running.get(Term::Bytes), u64::saturating_add),
-            own_live: running.get(Term::OwnLive),
-            cold_live: running.get(Term::ColdLive),
-            cold_bytes: running.get(Term::ColdBytes),
-            saved_bytes: running.get(Term::SavedBytes),
-            fresh: Saved { bytes: running.get(Term::FreshSavedBytes), of_bytes: running.get(Term::FreshBytes) },
-            elsewhere: self.count_elsewhere(),
-            plain: self.count_plain(),
-        };
+        (self.sums, self.elsewhere, self.plain) = (self.running, self.count_elsewhere(), self.count_plain());
+        let index = self.index.values().filter(|one| self.origins.is_own(one.name.number));
+        index.for_each(|one| self.sums.add(Term::Bytes, one.bytes));
     }
 
     pub(super) fn count_elsewhere(&self) -> Elsewhere {

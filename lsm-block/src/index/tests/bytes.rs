@@ -150,9 +150,9 @@ fn parse(kind: &str, bytes: &[u8], at: Location) -> Result<(), PageError> {
     // Whatever passes can be read.
     for row in 0..page.rows() {
         match kind {
-            PageKind::Leaf => drop((page.leaf_row(row), page.version(row))),
+            PageKind::Leaf => drop((page.row::<LEAF_COLUMNS>(row), page.version(row))),
             PageKind::Inner => drop(page.child(row)),
-            PageKind::Live => drop(page.live_row(row)),
+            PageKind::Live => drop(page.row::<LIVE_COLUMNS>(row)),
             PageKind::Correction => drop(page.value(1, row)),
         }
     }
@@ -178,11 +178,11 @@ fn pages_and_roots_of_version_1_are_read_and_still_written_alike() {
     let bytes = golden("golden-v1.txt");
     let page = |name: &str, kind, level| Page::parse(&bytes[name], kind, level, AT).unwrap();
     let read = page("leaf", PageKind::Leaf, 0);
-    assert_eq!((0..read.rows()).map(|row| read.leaf_row(row)).collect::<Vec<_>>(), leaf());
+    assert_eq!((0..read.rows()).map(|row| read.row::<LEAF_COLUMNS>(row)).collect::<Vec<_>>(), leaf());
     let read = page("inner", PageKind::Inner, 1);
-    assert_eq!((0..read.rows()).map(|row| read.inner_row(row)).collect::<Vec<_>>(), inner());
+    assert_eq!((0..read.rows()).map(|row| read.row::<INNER_COLUMNS>(row)).collect::<Vec<_>>(), inner());
     let read = page("live", PageKind::Live, 0);
-    assert_eq!((0..read.rows()).map(|row| read.live_row(row)).collect::<Vec<_>>(), live());
+    assert_eq!((0..read.rows()).map(|row| read.row::<LIVE_COLUMNS>(row)).collect::<Vec<_>>(), live());
     assert_eq!(Root::parse(&bytes["root"], AT).unwrap(), root());
     assert_eq!(Root::parse(&bytes["root with pins"], AT).unwrap(), root_with_pins());
     assert_eq!(Root::parse(&bytes["root with ages"], AT).unwrap(), root_with_ages());

@@ -269,7 +269,9 @@ fn small_pages_are_joined_a_few_at_a_time() {
 #[test]
 fn pins_rollbacks_and_clones_see_corrections() {
     let mut long = Long::corrected();
-    let (pin, model, counts) = (long.pin(), long.model.clone(), long.index.state().segments.live_counts());
+    let (pin, model, mut counts) = (long.pin(), long.model.clone(), std::collections::BTreeMap::new());
+    long.index.add_counts(&mut counts, 1);
+    let counts: Vec<_> = counts.into_iter().map(|(number, live)| (number, live.unsigned_abs())).collect();
     long.write((0..60).chain(719..779));
     long.settle(Upkeep::All);
     now(long.index.count_pins());

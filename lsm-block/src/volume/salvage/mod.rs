@@ -17,7 +17,7 @@ use super::snapshot::with_retries;
 use super::{Volume, VolumeConfig};
 use crate::encryption::Cipher;
 use crate::error::VolumeError;
-use crate::index::{Change, NewestChanges, SegmentLocation};
+use crate::index::{Change, Delta, SegmentLocation};
 use crate::segment::tags::BlockTag;
 use crate::store::WantedBy;
 use choice::{Answers, Choice, Spot, choose};
@@ -108,10 +108,10 @@ fn windows(versions: &BTreeMap<u64, u64>, versions_max: u64, end: u64) -> Vec<Ra
 }
 
 /// The newest change of each block of a window. Their numbers are indexes into [`Survey::sources`].
-async fn collect(reader: &Reader<'_>, survey: &mut Survey, window: &Range<u64>) -> Result<NewestChanges, VolumeError> {
+async fn collect(reader: &Reader<'_>, survey: &mut Survey, window: &Range<u64>) -> Result<Delta, VolumeError> {
     let touches = |blocks: &Range<u64>| blocks.start < window.end && window.start < blocks.end;
     let wanted: Vec<usize> = (0..survey.sources.len()).filter(|at| touches(&survey.sources[*at].blocks)).collect();
-    let mut newest = NewestChanges::new();
+    let mut newest = Delta::default();
     for some in wanted.chunks(FOOTERS_AT_ONCE) {
         let reads: Vec<_> = some.iter().map(|at| survey.sources[*at].changes(reader)).collect();
         for (&at, changes) in some.iter().zip(try_join_all(reads).await?) {
@@ -126,7 +126,7 @@ async fn collect(reader: &Reader<'_>, survey: &mut Survey, window: &Range<u64>) 
                     Change::Zero { number, .. } => *number = at as u64,
                 }
                 if touches(&blocks) {
-                    newest.add(&change);
+                    newest.apply(&change);
                 }
             }
             yield_now().await;
@@ -148,7 +148,7 @@ impl Copier<'_> {
     async fn copy_chunk(
         &self,
         chunk: BlockRange,
-        newest: &NewestChanges,
+        newest: &Delta,
         report: &mut SalvageReport,
     ) -> Result<(), VolumeError> {
         let choices = self.choose_all(chunk, newest).await?;
@@ -164,7 +164,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    async fn choose_all(&self, chunk: BlockRange, newest: &NewestChanges) -> Result<Vec<Choice>, VolumeError> {
+    async fn choose_all(&self, chunk: BlockRange, newest: &Delta) -> Result<Vec<Choice>, VolumeError> {
         let mut answers: Vec<Answers> = Vec::new();
         for checkpoint in &self.survey.checkpoints {
             let look_up = || async {
@@ -180,7 +180,9 @@ impl Copier<'_> {
             }
         }
         let choice = |lba| {
-            let newest = newest.get(lba).map(|change| (change, self.survey.sources[change.number as usize].generation));
+            let newest = newest
+                .newest_change(lba)
+                .map(|change| (change, self.survey.sources[change.number as usize].generation));
             choose(lba, newest, &answers, self.survey.is_current)
         };
         Ok((chunk.start.0..chunk.end().0).map(choice).collect())
