@@ -4,13 +4,13 @@
 //! share what they read of their parent. Only blocks that are read again stay for long: a scan washes nothing out.
 
 use crate::index::hash::FixedState;
+use crate::segment::BLOCK;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, UnitWeighter};
 use std::sync::Arc;
 use xsan_env::{Buf, BufPool};
 use xsan_types::{BLOCK_BYTES, Crc32c, SegmentName, crc32c};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// Memory of a block with its key, and with its share of the keys of blocks that have left.
 const ENTRY_BYTES: u64 = BLOCK_BYTES + 256;
 /// Locks. Their number does not follow the machine: a seed of the simulator is the same run everywhere.
@@ -41,11 +41,6 @@ impl BlockCache {
             blocks: Cache::with_options(options, UnitWeighter, FixedState, DefaultLifecycle::default()),
             blocks_max: blocks,
         }
-    }
-
-    /// Most blocks that it holds.
-    pub fn blocks_max(&self) -> u64 {
-        self.blocks_max
     }
 
     /// The blocks with these checksums from `position` on, if all of them are here.

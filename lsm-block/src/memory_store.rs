@@ -79,13 +79,34 @@ struct Inner {
     room: watch::Sender<usize>,
     shortages: watch::Sender<u64>,
     coolings: watch::Sender<u64>,
-    faults: Mutex<Faults>,
-    /// See [`MemoryStore::record_writes`].
-    writes: Mutex<Option<Vec<(SegmentName, Buf)>>>,
 }
 
+/// What a test has arranged, and what it can observe.
 #[derive(Default)]
-struct Faults {
+struct Test {
+    /// Devices that report 4 KiB sectors, and the smallest read that each accepts.
+    large_sectors: BTreeMap<DeviceId, u64>,
+    registers: Option<MemoryRegisters>,
+    /// Devices that are being emptied.
+    leaving: BTreeSet<DeviceId>,
+    /// The device whose host is about to stop.
+    departing: Option<DeviceId>,
+    /// Devices that fail a probe, although they are online.
+    unresponsive: BTreeSet<DeviceId>,
+    write_through: BTreeSet<DeviceId>,
+    dead_disks: BTreeSet<DeviceId>,
+    /// Where replicas on a device cannot be read.
+    unreadable: BTreeMap<DeviceId, std::ops::Range<u64>>,
+    /// By group and index: where shards of positions that move still are.
+    before: BTreeMap<(u32, u8), DeviceId>,
+    /// Open at their places, though their segments are sealed.
+    stale_rows: BTreeSet<ShardId>,
+    /// Calls of `fill_holes`.
+    fills: u64,
+    /// Those of them that left no hole.
+    filled: Vec<SegmentName>,
+    /// See [`MemoryStore::record_writes`].
+    writes: Option<Vec<(SegmentName, Buf)>>,
     calls: u64,
     reads: u64,
     /// See [`MemoryStore::rounds`].
@@ -115,28 +136,17 @@ impl MemoryStore {
         let state = State {
             scheme: config.scheme,
             sector: config.sector.into(),
-            large_sectors: BTreeMap::new(),
             order: (1..=config.devices).map(|n| DeviceId(n.into())).collect(),
             devices,
             segments: BTreeMap::new(),
             sealed_names: BTreeMap::new(),
             rows: BTreeMap::new(),
-            registers: None,
             incarnations: u64::from(config.devices),
             random: Random::new(config.seed),
-            leaving: BTreeSet::new(),
-            departing: None,
-            unresponsive: BTreeSet::new(),
-            dead_disks: BTreeSet::new(),
-            write_through: BTreeSet::new(),
             group_loss: GroupLoss::Tolerated,
             home: Home { pool: PoolId(1), ..Home::default() },
-            unreadable: BTreeMap::new(),
-            before: BTreeMap::new(),
-            stale_rows: BTreeSet::new(),
             epoch: 1,
-            fills: 0,
-            filled: Vec::new(),
+            test: Test::default(),
             bucket: bucket::Bucket::default(),
         };
         Self(Arc::new(Inner {
@@ -146,14 +156,12 @@ impl MemoryStore {
             room: watch::Sender::new(usize::MAX),
             shortages: watch::Sender::new(0),
             coolings: watch::Sender::new(0),
-            faults: Mutex::default(),
-            writes: Mutex::default(),
         }))
     }
 
     /// From now on trims of manifests and deletes are checked against the registered checkpoints (P7).
     pub fn check_against(&self, registers: &MemoryRegisters) {
-        self.state().registers = Some(registers.clone());
+        self.state().test.registers = Some(registers.clone());
     }
 
     /// All devices, in order.
@@ -202,40 +210,37 @@ impl MemoryStore {
         self.change(|state| state.group_loss = loss);
     }
 
-    /// From `offset` on nothing of a replica on this device can be read any more: bad sectors.
-    pub fn set_unreadable(&self, device: DeviceId, offset: u64) {
-        self.set_bad_sectors(device, offset..u64::MAX);
-    }
-
     /// These bytes of every replica on this device cannot be read.
     pub fn set_bad_sectors(&self, device: DeviceId, bytes: std::ops::Range<u64>) {
-        self.change(|state| state.unreadable.insert(device, bytes));
+        self.change(|state| state.test.unreadable.insert(device, bytes));
     }
 
     /// Whether a device flushes with every append (docs/design/writes.md#commits).
     pub fn set_write_through(&self, device: DeviceId, is_so: bool) {
-        let devices = &mut self.state().write_through;
+        let devices = &mut self.state().test.write_through;
         _ = if is_so { devices.insert(device) } else { devices.remove(&device) };
     }
 
     /// Makes a device fail probes. Other requests still succeed.
     pub fn fail_probes(&self, device: DeviceId) {
-        self.state().unresponsive.insert(device);
+        self.state().test.unresponsive.insert(device);
     }
 
     /// The disk of a device dies, but its node runs: it creates no member and returns no replica, and still answers a close.
     pub fn fail_disk(&self, device: DeviceId) {
-        self.state().dead_disks.insert(device);
+        self.state().test.dead_disks.insert(device);
     }
 
     /// Whether a device is being emptied: it carries no new members.
     pub fn set_leaving(&self, device: DeviceId, leaving: bool) {
-        self.change(|state| if leaving { state.leaving.insert(device) } else { state.leaving.remove(&device) });
+        self.change(
+            |state| if leaving { state.test.leaving.insert(device) } else { state.test.leaving.remove(&device) },
+        );
     }
 
     /// Announces that the host of a device is about to stop. That is no change of the map.
     pub fn set_departing(&self, device: Option<DeviceId>) {
-        self.state().departing = device;
+        self.state().test.departing = device;
     }
 
     /// A position of all groups moves: its shards are still at the device that comes so many places after its own. `None`: the move is
@@ -246,8 +251,8 @@ impl MemoryStore {
                 let at =
                     behind.map(|behind| state.order[(group as usize + index.0 as usize + behind) % state.order.len()]);
                 match at {
-                    Some(device) => state.before.insert((group, index.0), device),
-                    None => state.before.remove(&(group, index.0)),
+                    Some(device) => state.test.before.insert((group, index.0), device),
+                    None => state.test.before.remove(&(group, index.0)),
                 };
             }
         });
@@ -259,7 +264,7 @@ impl MemoryStore {
             let other = *state.order.iter().find(|other| **other != device).expect("two devices");
             for group in 0..state.groups() {
                 let own = (0..).zip(state.positions(group)).filter(|(_, place)| *place == device);
-                state.before.extend(own.map(|(index, _)| ((group, index), other)));
+                state.test.before.extend(own.map(|(index, _)| ((group, index), other)));
             }
         });
     }
@@ -267,7 +272,7 @@ impl MemoryStore {
     /// The place of a position has open rows of every sealed segment, as a device that died while they were written.
     pub fn leave_rows(&self, index: ShardIndex) {
         self.change(|state| {
-            state.stale_rows = state.segments.keys().map(|&segment| ShardId { segment, index }).collect()
+            state.test.stale_rows = state.segments.keys().map(|&segment| ShardId { segment, index }).collect()
         });
     }
 
@@ -293,12 +298,12 @@ impl MemoryStore {
 
     /// How often holes were to be filled.
     pub fn fills(&self) -> u64 {
-        self.state().fills
+        self.state().test.fills
     }
 
     /// Segments that got all their missing positions, in that order.
     pub fn filled(&self) -> Vec<SegmentName> {
-        self.state().filled.clone()
+        self.state().test.filled.clone()
     }
 
     /// From so many bytes of sealed segments on there is no room for new data.
@@ -311,22 +316,22 @@ impl MemoryStore {
 
     /// Beyond so many bytes even the reserve is full, and seals fail.
     pub fn set_capacity(&self, bytes: usize) {
-        self.0.faults.lock().expect("faults lock").capacity = Some(bytes);
+        self.state().test.capacity = Some(bytes);
     }
 
     /// Reads of sealed segments so far.
     pub fn reads(&self) -> u64 {
-        self.0.faults.lock().expect("faults lock").reads
+        self.state().test.reads
     }
 
     /// The longest chain of delayed calls so far in which each began after the answer to the one before.
     pub fn rounds(&self) -> u64 {
-        self.0.faults.lock().expect("faults lock").rounds
+        self.state().test.rounds
     }
 
     /// Whether no space is spare, although there is enough for new data (docs/design/space.md#pressure).
     pub fn set_pressure(&self, has_pressure: bool) {
-        self.0.faults.lock().expect("faults lock").has_pressure = has_pressure;
+        self.state().test.has_pressure = has_pressure;
         self.0.shortages.send_modify(|count| *count += 1);
     }
 
@@ -334,7 +339,7 @@ impl MemoryStore {
     /// sender is dropped.
     pub fn hold_copies(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
         let (sender, receiver) = mpsc::channel(64);
-        self.0.faults.lock().expect("faults lock").copies = Some(sender);
+        self.state().test.copies = Some(sender);
         receiver
     }
 
@@ -367,16 +372,16 @@ impl MemoryStore {
 
     /// From now on, keeps the bytes of all appends, seals, rows and uploads.
     pub fn record_writes(&self) {
-        *self.0.writes.lock().expect("writes lock") = Some(Vec::new());
+        self.state().test.writes = Some(Vec::new());
     }
 
     /// What was recorded since the last call.
     pub fn take_writes(&self) -> Vec<(SegmentName, Buf)> {
-        self.0.writes.lock().expect("writes lock").as_mut().map(std::mem::take).unwrap_or_default()
+        self.state().test.writes.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     fn record(&self, segment: SegmentName, bytes: &Buf) {
-        if let Some(writes) = self.0.writes.lock().expect("writes lock").as_mut() {
+        if let Some(writes) = self.state().test.writes.as_mut() {
             writes.push((segment, bytes.clone()));
         }
     }
@@ -407,24 +412,24 @@ impl MemoryStore {
 
     /// Calls made so far: the number the next planned fault counts from.
     pub fn calls(&self) -> u64 {
-        self.0.faults.lock().expect("faults lock").calls
+        self.state().test.calls
     }
 
     /// Plans a fault for the call that is `after` calls away: 0 is the next one.
     pub fn plan(&self, after: u64, fault: Fault) {
-        let mut faults = self.0.faults.lock().expect("faults lock");
+        let faults = &mut self.state().test;
         let at = faults.calls + after;
         faults.planned.insert(at, fault);
     }
 
     /// While it is silent every call is refused, and nobody is told of a change: as when nodes are restarted at once.
     pub fn set_silent(&self, is_silent: bool) {
-        self.0.faults.lock().expect("faults lock").is_silent = is_silent;
+        self.state().test.is_silent = is_silent;
     }
 
     /// Faults that have not happened yet.
     pub fn planned_faults(&self) -> usize {
-        self.0.faults.lock().expect("faults lock").planned.len()
+        self.state().test.planned.len()
     }
 
     /// New segments go to another pool from now on. Pools with a larger number say that data takes less room there.
@@ -434,12 +439,12 @@ impl MemoryStore {
 
     /// Forgets the faults that have not happened.
     pub fn clear_plans(&self) {
-        self.0.faults.lock().expect("faults lock").planned.clear();
+        self.state().test.planned.clear();
     }
 
     /// Lets all stalled calls go on.
     pub fn release(&self) {
-        for stalled in std::mem::take(&mut self.0.faults.lock().expect("faults lock").stalled) {
+        for stalled in std::mem::take(&mut self.state().test.stalled) {
             // The caller may have dropped its future; then nobody waits.
             let _ = stalled.send(());
         }
@@ -470,7 +475,7 @@ impl MemoryStore {
     /// Not generic over the effect, so that it is compiled once per result type.
     fn call_boxed<T: Send + 'static>(&self, device: Option<DeviceId>, effect: Effect<T>) -> StoreResult<T> {
         let fault = {
-            let mut faults = self.0.faults.lock().expect("faults lock");
+            let faults = &mut self.state().test;
             faults.calls += 1;
             let at = faults.calls - 1;
             faults.planned.remove(&at).or(faults.is_silent.then_some(Fault::Refuse))
@@ -490,7 +495,7 @@ impl MemoryStore {
         };
         if fault == Some(Fault::Stall) {
             let (release, released) = oneshot::channel();
-            self.0.faults.lock().expect("faults lock").stalled.push(release);
+            self.state().test.stalled.push(release);
             let store = self.clone();
             return Box::pin(async move {
                 // An error means that the store is gone; the effect then harms nobody.
@@ -533,9 +538,9 @@ impl MemoryStore {
                 Some(device) if restarted => result.and(Err(StoreError::Unavailable { device })),
                 _ => result,
             };
-            let mut faults = store.0.faults.lock().expect("faults lock");
-            faults.rounds = faults.rounds.max(round);
-            drop(faults);
+            let mut state = store.state();
+            state.test.rounds = state.test.rounds.max(round);
+            drop(state);
             // The caller may have dropped its future.
             drop(answer.send(result));
         });

@@ -162,17 +162,16 @@ pub struct SegmentRead {
 }
 
 impl SegmentRead {
-    /// A read of one block per checksum, from block `position` on, of a segment that is not cold.
-    pub(crate) fn blocks(
-        segment: SegmentName,
-        segment_bytes: u64,
-        position: u32,
-        crcs: Vec<Crc32c>,
-        wanted_by: WantedBy,
-    ) -> Self {
-        let (offset, length) = (u64::from(position) * BLOCK_BYTES, crcs.len() as u32 * BLOCK_BYTES as u32);
-        let check = Check::Blocks(crcs);
+    /// A read of so many blocks, from block `position` on, of a segment that is not cold.
+    pub(crate) fn new(segment: SegmentName, segment_bytes: u64, position: u64, blocks: usize, check: Check) -> Self {
+        let (offset, length) = (position * BLOCK_BYTES, blocks as u32 * BLOCK_BYTES as u32);
+        let wanted_by = WantedBy::Background;
         Self { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold: false, is_cold: false }
+    }
+
+    /// The same with one block per checksum.
+    pub(crate) fn blocks(segment: SegmentName, bytes: u64, position: u32, crcs: Vec<Crc32c>, by: WantedBy) -> Self {
+        Self { wanted_by: by, ..Self::new(segment, bytes, position.into(), crcs.len(), Check::Blocks(crcs)) }
     }
 
     /// The engine's read of its own metadata, such as a footer or an index page, which has one checksum.
@@ -549,12 +548,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Reports which positions a listed segment misses, and the stand-ins that devices hold for them (docs/design/writes.md#stand-ins).
     fn note_holes(&self, _segment: SealedSegment, _holes: Holes, _stand_ins: Vec<StandIn>) {}
 
-    /// Whether the cluster has a witness.
-    fn has_witness(&self) -> bool {
-        false
-    }
-
-    /// The devices of the witness.
+    /// The devices of the witness, if the cluster has one.
     fn witness_devices(&self) -> Vec<DeviceId> {
         Vec::new()
     }

@@ -167,7 +167,6 @@ impl SegmentStore for HomeStore {
         fn is_departing(device: DeviceId) -> bool;
         fn sector(device: DeviceId) -> Option<u32>;
         fn is_full() -> bool;
-        fn has_witness() -> bool;
         fn witness_devices() -> Vec<DeviceId>;
         fn relies_on_witness() -> bool;
         fn responds(device: DeviceId) -> BoxFuture<'static, bool>;

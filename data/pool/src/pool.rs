@@ -603,10 +603,6 @@ impl SegmentStore for Pool {
         siblings.map(|other| other.device).collect()
     }
 
-    fn has_witness(&self) -> bool {
-        self.shared.view().witness.is_some()
-    }
-
     fn witness_devices(&self) -> Vec<DeviceId> {
         self.shared.view().links().iter().filter(|link| link.is_witness()).map(|link| link.device).collect()
     }

@@ -5,6 +5,7 @@
 
 use super::{Encryption, Keys, VolumeKey};
 use crate::error::VolumeError;
+use crate::segment::BLOCK;
 use crate::segment::tags::{BlockTag, COUNTER_MAX, Encoding, Salt};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
 use std::collections::BTreeMap;
@@ -14,7 +15,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use xsan_env::{Buf, BufPool, Env};
 use xsan_types::{BLOCK_BYTES, Lba, VolumeId};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// A compressed block ends with its length.
 const LENGTH_AT: usize = BLOCK - 2;
 /// A longer block would not shrink at the seal, which needs about 30 bytes to describe it and its padding.

@@ -139,14 +139,14 @@ impl SegmentStore for MemoryStore {
         let body = concat(&body);
         assert!(body.len() as u64 <= SEGMENT_BYTES_MAX, "{segment} is too large");
         self.record(segment, &body);
-        let capacity = self.0.faults.lock().expect("faults lock").capacity;
+        let capacity = self.state().test.capacity;
         let fits = capacity.is_none_or(|capacity| self.used() + body.len() <= capacity);
         self.call(None, move |state| if fits { state.seal(segment, body) } else { Err(StoreError::NoSpace) })
     }
 
     fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _: crate::store::CopyOf) -> StoreResult<Holes> {
         let (release, released) = oneshot::channel();
-        let copies = self.0.faults.lock().expect("faults lock").copies.clone();
+        let copies = self.state().test.copies.clone();
         let is_held = copies.is_some_and(|copies| copies.try_send(release).is_ok());
         let store = self.clone();
         Box::pin(async move {
@@ -166,7 +166,7 @@ impl SegmentStore for MemoryStore {
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
         assert!(read.offset.is_multiple_of(BLOCK_BYTES), "reads start at a block");
         assert!(read.length > 0, "reads have a length");
-        self.0.faults.lock().expect("faults lock").reads += 1;
+        self.state().test.reads += 1;
         if self.state().bucket.hangs(&read) {
             return Box::pin(std::future::pending());
         }
@@ -252,7 +252,7 @@ impl SegmentStore for MemoryStore {
         let (room, used) = (*self.0.room.borrow(), self.used());
         let part = 1.0 - room.saturating_sub(used) as f64 / (room as f64 / NEED_DIVISOR);
         let (part, spare_bytes, taken) = (part.max(0.0), room.saturating_sub(used) as u64, used as f64 / room as f64);
-        let has_pressure = self.0.faults.lock().expect("faults lock").has_pressure;
+        let has_pressure = self.state().test.has_pressure;
         let (pressure, spare_bytes) = if has_pressure { (1.0, 0) } else { (part, spare_bytes) };
         // There is no end of the reserve here.
         Box::pin(async move { Need { part, pressure, spare_bytes, taken, copy_bytes: u64::MAX, ..Need::default() } })
@@ -274,23 +274,23 @@ impl SegmentStore for MemoryStore {
     }
 
     fn is_backfilled_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool {
-        self.state().before.get(&(pg.index, index as u8)) == Some(&device)
+        self.state().test.before.get(&(pg.index, index as u8)) == Some(&device)
     }
 
     fn sector(&self, device: DeviceId) -> Option<u32> {
-        self.state().large_sectors.contains_key(&device).then_some(4096)
+        self.state().test.large_sectors.contains_key(&device).then_some(4096)
     }
 
     fn is_avoided(&self, device: DeviceId) -> bool {
-        self.state().leaving.contains(&device)
+        self.state().test.leaving.contains(&device)
     }
 
     fn is_departing(&self, device: DeviceId) -> bool {
-        self.state().departing == Some(device)
+        self.state().test.departing == Some(device)
     }
 
     fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool> {
-        Box::pin(std::future::ready(!self.state().unresponsive.contains(&device)))
+        Box::pin(std::future::ready(!self.state().test.unresponsive.contains(&device)))
     }
 
     fn map_epoch(&self) -> Epoch {

@@ -2,7 +2,7 @@
 
 use super::bucket::Bucket;
 use super::rows::RowSegment;
-use super::{MemoryRegisters, shard_indexes};
+use super::{Test, shard_indexes};
 use crate::store::{GroupLoss, HeldShard, Holes, Home, NewMember, SegmentRead, StoreError};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::{Buf, BufMut};
@@ -140,38 +140,18 @@ pub(super) struct Sealed {
 pub(super) struct State {
     pub(super) scheme: Scheme,
     pub(super) sector: u64,
-    /// Devices that report 4 KiB sectors instead, and the smallest read that each accepts.
-    pub(super) large_sectors: BTreeMap<DeviceId, u64>,
     pub(super) order: Vec<DeviceId>,
     pub(super) devices: BTreeMap<DeviceId, Device>,
     pub(super) segments: BTreeMap<SegmentName, Sealed>,
     /// Every name ever sealed, and the checksum of its bytes: no name is used twice (P1).
     pub(super) sealed_names: BTreeMap<SegmentName, (u64, xsan_types::Crc32c)>,
     pub(super) rows: BTreeMap<SegmentName, RowSegment>,
-    pub(super) registers: Option<MemoryRegisters>,
     pub(super) incarnations: u64,
     pub(super) random: Random,
-    /// Devices that are being emptied.
-    pub(super) leaving: BTreeSet<DeviceId>,
-    /// The device whose host is about to stop.
-    pub(super) departing: Option<DeviceId>,
-    /// Devices that fail a probe, although they are online.
-    pub(super) unresponsive: BTreeSet<DeviceId>,
-    pub(super) write_through: BTreeSet<DeviceId>,
     pub(super) group_loss: GroupLoss,
     pub(super) home: Home,
-    pub(super) dead_disks: BTreeSet<DeviceId>,
-    /// Where replicas on a device cannot be read.
-    pub(super) unreadable: BTreeMap<DeviceId, std::ops::Range<u64>>,
-    /// By group and index: where shards of positions that move still are.
-    pub(super) before: BTreeMap<(u32, u8), DeviceId>,
-    /// Open at their places, though their segments are sealed.
-    pub(super) stale_rows: BTreeSet<ShardId>,
     pub(super) epoch: u64,
-    /// Calls of `fill_holes`.
-    pub(super) fills: u64,
-    /// Those of them that left no hole.
-    pub(super) filled: Vec<SegmentName>,
+    pub(super) test: Test,
     pub(super) bucket: Bucket,
 }
 
@@ -182,17 +162,17 @@ impl State {
         let count = self.order.len();
         let mut chosen: Vec<_> = (0..count)
             .map(|i| self.order[(volume.0 as usize + i) % count])
-            .filter(|device| self.device(*device).up && !self.leaving.contains(device) && !avoid.contains(device))
+            .filter(|device| self.device(*device).up && !self.test.leaving.contains(device) && !avoid.contains(device))
             .collect();
         if chosen.len() > wanted {
-            chosen.retain(|device| self.departing != Some(*device));
+            chosen.retain(|device| self.test.departing != Some(*device));
             chosen.truncate(wanted);
         }
         if chosen.len() < needed { Err(StoreError::TooFew { found: chosen.len(), needed }) } else { Ok(chosen) }
     }
 
     pub(super) fn check_disk(&self, device: DeviceId) -> Result<(), StoreError> {
-        if self.dead_disks.contains(&device) { Err(StoreError::Unavailable { device }) } else { Ok(()) }
+        if self.test.dead_disks.contains(&device) { Err(StoreError::Unavailable { device }) } else { Ok(()) }
     }
 
     pub(super) fn read_replica(
@@ -207,8 +187,8 @@ impl State {
         let member = self.device(device).members.get(&(volume, set)).ok_or(StoreError::NotFound)?;
         let replica = member.replicas.get(&segment).ok_or(StoreError::NotFound)?;
         let end = offset + u64::from(length);
-        let unreadable = self.unreadable.get(&device).is_some_and(|bad| end > bad.start && offset < bad.end);
-        let sector = self.large_sectors.get(&device).copied().unwrap_or(self.sector);
+        let unreadable = self.test.unreadable.get(&device).is_some_and(|bad| end > bad.start && offset < bad.end);
+        let sector = self.test.large_sectors.get(&device).copied().unwrap_or(self.sector);
         // As nodes do: whole sectors, and none that the disk cannot give.
         if unreadable || !offset.is_multiple_of(sector) || !end.is_multiple_of(sector) {
             return Err(StoreError::Internal);
@@ -246,7 +226,7 @@ impl State {
 
     /// P7: what is of an earlier owner than the one that has committed may go, else only what a registered checkpoint decides.
     pub(super) fn check_garbage(&self, name: SegmentName) {
-        let register = self.registers.as_ref().and_then(|registers| registers.get(name.volume));
+        let register = self.test.registers.as_ref().and_then(|registers| registers.get(name.volume));
         let owner = register.and_then(|register| register.set).map(|set| set.id.generation);
         if owner.is_none_or(|owner| name.generation >= owner) {
             self.check_decided(name.volume, name.number);
@@ -255,7 +235,7 @@ impl State {
 
     /// P7: only what a registered checkpoint decides may be trimmed.
     pub(super) fn check_decided(&self, volume: VolumeId, number: u64) {
-        if let Some(border) = self.registers.as_ref().and_then(|registers| registers.border(volume)) {
+        if let Some(border) = self.test.registers.as_ref().and_then(|registers| registers.border(volume)) {
             assert!(number < border, "segment {number} of {volume} is not decided: the registered border is {border}");
         }
     }
@@ -267,7 +247,7 @@ impl State {
         set: SetId,
         manifest: Vec<SealedSegment>,
     ) -> Result<NewMember, StoreError> {
-        let sector = if self.large_sectors.contains_key(&device) { 4096 } else { self.sector as u32 };
+        let sector = if self.test.large_sectors.contains_key(&device) { 4096 } else { self.sector as u32 };
         let at = self.device_mut(device);
         if at.closed.get(&volume).is_some_and(|closed| set.generation < *closed) {
             return Err(StoreError::Closed { device });
@@ -339,7 +319,7 @@ impl State {
 
     /// Returns whether the device has flushed.
     pub(super) fn flush_after_append(&mut self, device: DeviceId, is_wanted: bool) -> bool {
-        (is_wanted || self.write_through.contains(&device)).then(|| self.flush_device(device)).is_some()
+        (is_wanted || self.test.write_through.contains(&device)).then(|| self.flush_device(device)).is_some()
     }
 
     fn flush_device(&mut self, device: DeviceId) {
@@ -428,11 +408,11 @@ impl State {
         let mut shards = self.open_shards(device, volume);
         for (&segment, sealed) in self.segments.iter().filter(|(segment, _)| segment.volume == volume) {
             let (group, devices) = (segment.pg.index, self.positions(segment.pg.index));
-            let at = |index: u8| self.before.get(&(group, index)).unwrap_or(&devices[usize::from(index)]);
+            let at = |index: u8| self.test.before.get(&(group, index)).unwrap_or(&devices[usize::from(index)]);
             let here = sealed.shards.iter().filter(|shard| *at(shard.0) == device);
             let bytes = self.shard_bytes(sealed);
             shards.extend(here.map(|&index| HeldShard { shard: ShardId { segment, index }, bytes, open: false }));
-            let stale = self.stale_rows.iter().filter(|shard| shard.segment == segment);
+            let stale = self.test.stale_rows.iter().filter(|shard| shard.segment == segment);
             let here = stale.filter(|shard| devices[usize::from(shard.index.0)] == device);
             shards.extend(here.map(|&shard| HeldShard { shard, bytes: 0, open: true }));
         }
@@ -479,7 +459,7 @@ impl State {
         let (up, down): (Vec<ShardIndex>, Vec<_>) =
             wanted.iter().partition(|shard| self.device(devices[usize::from(shard.0)]).up);
         let sealed = self.segments.get_mut(&segment).ok_or(StoreError::NotFound)?;
-        self.stale_rows.retain(|shard| shard.segment != segment || !up.contains(&shard.index));
+        self.test.stale_rows.retain(|shard| shard.segment != segment || !up.contains(&shard.index));
         sealed.shards.extend(up);
         Ok(Holes(down.into_iter().filter(|shard| !sealed.shards.contains(shard)).collect()))
     }
@@ -490,7 +470,7 @@ impl State {
         segment_bytes: u64,
         holes: &Holes,
     ) -> Result<Holes, StoreError> {
-        self.fills += 1;
+        self.test.fills += 1;
         let sealed = self.segments.get(&segment).ok_or(StoreError::Corrupt { segment, offset: 0 })?;
         assert_eq!(sealed.body.len() as u64, segment_bytes, "{segment} has another length");
         if sealed.shards.len() < self.scheme.k() {
@@ -499,7 +479,7 @@ impl State {
         }
         self.enough(self.shards_up(segment, sealed))?;
         let left = self.fill(segment, &holes.0)?;
-        self.filled.extend(left.0.is_empty().then_some(segment));
+        self.test.filled.extend(left.0.is_empty().then_some(segment));
         Ok(left)
     }
 
@@ -565,12 +545,10 @@ impl State {
         self.power_loss(device);
         self.device_mut(device).members.clear();
         let order = self.order.clone();
-        let width = self.scheme.width();
         for (name, sealed) in &mut self.segments {
-            sealed.shards.retain(|shard| {
-                order[(name.pg.index as usize + usize::from(shard.0)) % order.len()] != device
-                    || usize::from(shard.0) >= width
-            });
+            sealed
+                .shards
+                .retain(|shard| order[(name.pg.index as usize + usize::from(shard.0)) % order.len()] != device);
         }
         for rows in self.rows.values_mut() {
             rows.lose(device);

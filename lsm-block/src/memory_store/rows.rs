@@ -2,8 +2,8 @@
 
 use super::MemoryStore;
 use super::devices::State;
-use crate::segment::Band;
 use crate::segment::band::UNIT_BLOCKS;
+use crate::segment::{BLOCK, Band};
 use crate::store::{HeldShard, RowWriter, SegmentRead, StoreError, StoreResult};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -11,8 +11,6 @@ use xsan_env::Buf;
 use xsan_types::{
     BLOCK_BYTES, DeviceId, FlushRequest, Incarnation, SegmentName, ShardId, ShardIndex, UNIT_BYTES, VolumeId,
 };
-
-const BLOCK: usize = BLOCK_BYTES as usize;
 
 /// One position: blocks it has from 0 on, and how many of them are flushed.
 struct Position {
@@ -114,13 +112,16 @@ impl State {
         Ok(())
     }
 
+    /// Whether its device is up, and has been since it was opened there.
+    fn is_live(&self, position: &Position) -> bool {
+        let device = self.device(position.device);
+        !position.lost && device.up && device.incarnation == position.incarnation
+    }
+
     /// The first position that cannot take a write any more.
     fn failed_position(&self, segment: SegmentName) -> Result<Option<StoreError>, StoreError> {
         let rows = self.rows.get(&segment).ok_or(StoreError::NotFound)?;
-        let failed = rows.positions.iter().find(|position| {
-            let device = self.device(position.device);
-            position.lost || !device.up || device.incarnation != position.incarnation
-        });
+        let failed = rows.positions.iter().find(|position| !self.is_live(position));
         Ok(failed.map(|position| {
             let device = position.device;
             if self.device(device).up { StoreError::Closed { device } } else { StoreError::Unavailable { device } }
@@ -129,14 +130,7 @@ impl State {
 
     fn append_rows(&mut self, segment: SegmentName, band: Band, data: Buf) -> Result<(), StoreError> {
         let failed = self.failed_position(segment)?;
-        let live: Vec<bool> = {
-            let rows = &self.rows[&segment];
-            let live = rows.positions.iter().map(|position| {
-                let device = self.device(position.device);
-                !position.lost && device.up && device.incarnation == position.incarnation
-            });
-            live.collect()
-        };
+        let live: Vec<bool> = self.rows[&segment].positions.iter().map(|position| self.is_live(position)).collect();
         let rows = self.rows.get_mut(&segment).ok_or(StoreError::NotFound)?;
         rows.parts.insert(band.shard_blocks().start, (band, data));
         let reached = rows.contiguous();
@@ -168,12 +162,9 @@ impl State {
         Ok(Buf::copied(&rows.bytes(positions)))
     }
 
-    /// Whether a device that is up, and has been since it was opened there, ends before the band does.
+    /// Whether a live position ends before the band does.
     pub(super) fn lacks_band(&self, segment: SegmentName, band: Band) -> bool {
-        let says_so = |at: &Position| {
-            let device = self.device(at.device);
-            device.up && !at.lost && device.incarnation == at.incarnation && at.blocks < band.shard_blocks().end
-        };
+        let says_so = |at: &Position| self.is_live(at) && at.blocks < band.shard_blocks().end;
         self.rows.get(&segment).is_some_and(|rows| rows.positions.iter().any(says_so))
     }
 

@@ -251,7 +251,7 @@ async fn a_512e_disk_replaces_a_member_with_512_byte_records_and_a_4kn_disk_does
         }
         let old: Vec<DeviceId> = volume.status().members.iter().map(|member| member.device).collect();
         let spares = store.devices().into_iter().filter(|device| !old.contains(device));
-        store.state().large_sectors = spares.map(|device| (device, logical_sector)).collect();
+        store.state().test.large_sectors = spares.map(|device| (device, logical_sector)).collect();
         store.stop(old[0]);
         write().await.unwrap();
         assert_eq!(volume.status().members.len(), members, "logical sector {logical_sector}");
@@ -261,7 +261,7 @@ async fn a_512e_disk_replaces_a_member_with_512_byte_records_and_a_4kn_disk_does
         assert_eq!(volume.status().counters.journal_bytes - before, padded);
 
         // A member whose sector grows gets larger records from the next segment on.
-        store.state().large_sectors.insert(old[1], 512);
+        store.state().test.large_sectors.insert(old[1], 512);
         volume.checkpoint().await.unwrap();
         let before = volume.status().counters.journal_bytes;
         write().await.unwrap();

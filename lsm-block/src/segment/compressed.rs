@@ -3,13 +3,13 @@
 //! Every block of a sealed segment is compressed by itself, those of the footer too. The results lie one behind the other in pages,
 //! and tables tell where. Positions stay what they are, so the index knows nothing of it.
 
+use super::BLOCK;
 use crate::index::POSITIONS_MAX;
 use std::ops::Range;
 use xsan_env::{Buf, BufPool};
 use xsan_types::bytes::Reader;
-use xsan_types::{BLOCK_BYTES, Crc32c, SegmentName, crc32c};
+use xsan_types::{Crc32c, SegmentName, crc32c};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// Bytes of a page without its proof.
 const PAYLOAD: usize = BLOCK - 4;
 const MAGIC: u32 = u32::from_le_bytes(*b"XCMP");

@@ -12,5 +12,7 @@ pub use band::Band;
 pub use footer::{Footer, FooterEntry, FooterError};
 pub use record::{Durability, Entry, EntryKind, FlushMark, RecordError, RecordHeader, RowsRef};
 
+/// The bytes of a block, as a length in memory.
+pub(crate) const BLOCK: usize = xsan_types::BLOCK_BYTES as usize;
 /// Logical bytes a sealed segment aims at, footer included: 16 MiB.
 pub const SEGMENT_BYTES: u64 = 16 << 20;

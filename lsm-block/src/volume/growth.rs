@@ -3,12 +3,12 @@
 use super::Volume;
 use super::segments::reader::Blocks;
 use crate::error::VolumeError;
+use crate::segment::BLOCK;
 use crate::segment::compressed::stored_bytes;
 use crate::store::WantedBy;
 use xsan_env::yield_now;
 use xsan_types::{BLOCK_BYTES, BlockRange};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// Compressed sizes are compared in these units, so that a few bytes do not decide.
 const UNIT_BYTES: usize = 128;
 /// Blocks that are compressed between two chances for other tasks.

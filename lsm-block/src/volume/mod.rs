@@ -248,29 +248,25 @@ impl Volume {
 
     /// Sets `flag` from now on whenever its owner task has run, and so may have changed the status. Reads do not set it.
     pub fn report_activity(&self, flag: Arc<std::sync::atomic::AtomicBool>) {
-        self.shared.activity.get_or_init(|| flag);
+        self.shared.settings.activity.get_or_init(|| flag);
     }
 
     /// Lets it defragment data that snapshots share, whenever `has_ample_space` says so.
     pub fn ask_for_space_with(&self, has_ample_space: SpaceQuery) {
-        self.shared.has_ample_space.get_or_init(|| has_ample_space);
+        self.shared.settings.has_ample_space.get_or_init(|| has_ample_space);
     }
 
     /// The map under which devices were asked last, and those that did not answer.
     pub fn asked_last(&self) -> (Epoch, BTreeSet<DeviceId>) {
-        self.shared.asked.lock().expect("asked lock").clone()
+        self.shared.jobs.asked.lock().expect("asked lock").clone()
     }
 
     /// Completes when the volume stops serving, and why.
     pub fn stopped(&self) -> BoxFuture<'static, Health> {
         let mut health = self.shared.health.subscribe();
         Box::pin(async move {
-            loop {
-                let now = health.borrow_and_update().clone();
-                if now.is_final() || health.changed().await.is_err() {
-                    return now;
-                }
-            }
+            let _ = health.wait_for(Health::is_final).await;
+            health.borrow().clone()
         })
     }
 
@@ -295,16 +291,12 @@ impl Volume {
 
     /// Discards whole blocks inside the range.
     pub fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
-        let end = match self.check(offset, length) {
-            // The last partial block of a volume does not exist: sizes are whole blocks.
-            Ok(()) => (offset + length) / BLOCK_BYTES * BLOCK_BYTES,
-            Err(error) => return Box::pin(async move { Err(error) }),
-        };
-        let start = offset.next_multiple_of(BLOCK_BYTES);
-        if start >= end {
-            return Box::pin(async { Ok(()) });
+        if let Err(error) = self.check(offset, length) {
+            return Box::pin(async move { Err(error) });
         }
-        self.shared.submit(Operation::Zero { offset: start, length: end - start, fua })
+        // The last partial block of a volume does not exist: sizes are whole blocks.
+        let (start, end) = (offset.next_multiple_of(BLOCK_BYTES), (offset + length) / BLOCK_BYTES * BLOCK_BYTES);
+        self.zero(start, end.saturating_sub(start), fua)
     }
 
     /// Completes when everything acknowledged before the call is on stable media.
@@ -398,7 +390,7 @@ impl Volume {
             // The scan outlasts a caller that gives up, whose next attempt then finds the result.
             let (done, scanned) = oneshot::channel();
             shared.env.clone().spawn("volume-scan", async move {
-                let _alone = shared.counting_live.lock().await;
+                let _alone = shared.jobs.counting_live.lock().await;
                 let result = if !done.is_closed() && shared.index.may_hide_entries() {
                     shared.scan(ScanTarget::Installed).await
                 } else {
@@ -417,7 +409,7 @@ impl Volume {
 
     /// A write depends on the space of its garbage: it counts that in the background, and cleans as far as the pool needs it.
     pub fn reclaim(&self) {
-        self.shared.is_recount_requested.store(true, Ordering::Relaxed);
+        self.shared.settings.is_recount_requested.store(true, Ordering::Relaxed);
         self.shared.wake_cleaner();
     }
 
@@ -440,7 +432,7 @@ impl Volume {
 
     /// Whether nothing more of it goes to the pool's bucket. What clones read of it would never come back from there.
     pub fn keep_warm(&self, keeps_warm: bool) {
-        self.shared.keeps_warm.store(keeps_warm, Ordering::Relaxed);
+        self.shared.settings.keeps_warm.store(keeps_warm, Ordering::Relaxed);
     }
 
     /// Begins to copy all that a clone reads of other volumes; [`VolumeStatus::is_flat`] tells the end.
@@ -465,7 +457,7 @@ impl Volume {
 
     /// Whether segments are compressed from now on. Those that are sealed stay as they are.
     pub fn set_compression(&self, compresses: bool) {
-        self.shared.compresses.store(compresses, Ordering::Relaxed);
+        self.shared.settings.compresses.store(compresses, Ordering::Relaxed);
     }
 
     /// Asks its [`Keys`] again. If they say that it is encrypted, all later writes are, and the cleaner converts the plain data.
@@ -486,7 +478,7 @@ impl Volume {
         let names = shared.store.list_cold(shared.id).await;
         let is_clean = names.is_ok_and(|names| names.iter().all(|name| repair::reconcile::is_listed(shared, name)));
         if !is_clean {
-            shared.has_cold_garbage.store(true, std::sync::atomic::Ordering::Relaxed);
+            shared.jobs.has_cold_garbage.store(true, Ordering::Relaxed);
             shared.wake_cleaner();
         }
         !is_clean
@@ -503,7 +495,7 @@ impl Volume {
 
     /// Uses the hot stream however full the pool is. For the simulator, whose devices are too small to be nearly full for long.
     pub fn always_separate_lifetimes(&self) {
-        self.shared.always_separates_lifetimes.store(true, Ordering::Relaxed);
+        self.shared.settings.always_separates_lifetimes.store(true, Ordering::Relaxed);
     }
 
     /// Garbage in pinned segments may be reclaimed from now on (docs/design/space.md#packs). Every host must be able to read packs.
@@ -551,7 +543,7 @@ impl Volume {
     /// Completes when all of the volume is in its target pool, and no read needs another one.
     /// `change`: of the [`Home`](crate::store::Home) that is meant. Answers `false` if the volume stops before.
     pub fn settled(&self, change: u64) -> BoxFuture<'static, bool> {
-        self.wait_for(&self.shared.settled, move |settled| *settled == Some(change))
+        self.wait_for(&self.shared.jobs.settled, move |settled| *settled == Some(change))
     }
 
     /// Gives a volume that nobody serves the content of one of its pinned checkpoints, and the `size` that it had then.
@@ -577,6 +569,11 @@ impl Volume {
     /// Stops at once without sealing, as a crash would; for a volume that is being deleted, and for tests.
     pub fn abandon(&self) {
         self.shared.stop(Health::Closed);
+    }
+
+    /// Its index, for tools, which only read it.
+    pub fn index(&self) -> &Arc<Index> {
+        &self.shared.index
     }
 
     /// Submits an operation on a range, unless that is invalid or empty.
@@ -629,13 +626,5 @@ impl Volume {
 impl Drop for Volume {
     fn drop(&mut self) {
         self.shared.stop(Health::Closed);
-    }
-}
-
-/// The index of a volume for tools; read-only.
-impl Volume {
-    /// The index.
-    pub fn index(&self) -> &Arc<Index> {
-        &self.shared.index
     }
 }

@@ -376,7 +376,7 @@ impl Owner {
     }
 
     fn wake_cleaner(&mut self) {
-        if self.shared.has_cold_garbage.load(Ordering::Relaxed) {
+        if self.shared.jobs.has_cold_garbage.load(Ordering::Relaxed) {
             self.reconciler.list_bucket(&self.writer.cx);
         }
         self.advance_conversion();

@@ -6,10 +6,24 @@ use super::shared::{Health, ServingSet, Shared};
 use crate::error::VolumeError;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_env::Env;
 use xsan_types::{ChangeToken, Register, RegisterChange, RegisterError};
 
 /// Delay before a call without an answer is repeated.
-pub(super) const REPEAT_AFTER: Duration = Duration::from_millis(100);
+const REPEAT_AFTER: Duration = Duration::from_millis(100);
+
+/// Repeats a call to the registers until it is answered (C18, H4).
+pub(super) async fn answer<T, F>(env: &Env, call: impl Fn() -> F) -> Result<T, RegisterError>
+where
+    F: Future<Output = Result<T, RegisterError>>,
+{
+    loop {
+        match call().await {
+            Err(RegisterError::NoAnswer) => env.sleep(REPEAT_AFTER).await,
+            answer => return answer,
+        }
+    }
+}
 
 /// Why a change is written, and what is needed to handle its answer.
 pub(super) enum Purpose {

@@ -21,7 +21,7 @@ use futures::task::AtomicWaker;
 use std::collections::{BTreeSet, VecDeque};
 use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_env::{Buf, BufPool, Env, Moment};
@@ -82,6 +82,15 @@ pub enum Piece {
     Data(Buf),
     /// So many bytes of zeroes that are not stored.
     Hole(u64),
+}
+
+impl Piece {
+    pub(super) fn bytes(&self) -> u64 {
+        match self {
+            Self::Data(data) => data.len() as u64,
+            Self::Hole(bytes) => *bytes,
+        }
+    }
 }
 
 /// A journal member of the serving set.
@@ -175,8 +184,6 @@ counters! {
     hot_bytes,
     /// Blocks read for sub-block writes.
     merge_reads,
-    /// Flush rounds.
-    flush_rounds,
     /// Segments sealed.
     seals,
     /// Checkpoints registered.
@@ -300,6 +307,66 @@ struct Queue {
     closed: bool,
 }
 
+/// What the user of a volume has asked for.
+#[derive(Default)]
+pub(super) struct Settings {
+    /// See [`super::Volume::set_compression`].
+    pub compresses: AtomicBool,
+    /// See [`super::Volume::always_separate_lifetimes`].
+    pub always_separates_lifetimes: AtomicBool,
+    /// See [`super::Volume::reclaim`].
+    pub is_recount_requested: AtomicBool,
+    /// See [`super::Volume::keep_warm`].
+    pub keeps_warm: AtomicBool,
+    /// See [`super::Volume::report_activity`].
+    pub activity: OnceLock<Arc<AtomicBool>>,
+    /// See [`super::Volume::ask_for_space_with`].
+    pub has_ample_space: OnceLock<super::SpaceQuery>,
+    pub source: OnceLock<super::SourceReader>,
+}
+
+/// What the background jobs publish.
+#[derive(Default)]
+pub(super) struct Jobs {
+    /// The bucket must be listed again, because a deletion has failed.
+    pub has_cold_garbage: AtomicBool,
+    /// See [`VolumeStatus::is_settled`].
+    is_settled: AtomicBool,
+    /// Whether the pool was under pressure, or close to it, when the cleaner last asked.
+    pub is_nearly_full: AtomicBool,
+    /// See [`VolumeStatus::is_paced`].
+    pub is_paced: AtomicBool,
+    /// See [`VolumeStatus::is_stuck`].
+    pub is_stuck: AtomicBool,
+    /// The [doubtful bytes](Index::doubtful_bytes) in which a sample has found no further garbage.
+    pub sampled_bytes: AtomicU64,
+    /// The live lists of pins are being read.
+    pub is_counting_pins: AtomicBool,
+    /// Held by the scan of [`super::Volume::count_live`].
+    pub counting_live: tokio::sync::Mutex<()>,
+    /// See [`VolumeStatus::cooling_bytes`].
+    pub tiering_bytes: AtomicU64,
+    /// See [`VolumeStatus::repair_rate`].
+    pub repair_rate: Mutex<RepairRate>,
+    /// Why nothing is copied though something is to be.
+    pub fetch_waits: Mutex<Option<&'static str>>,
+    /// See [`super::Volume::settled`].
+    pub settled: watch::Sender<Option<u64>>,
+    /// The map under which devices were asked last what they hold, and those that did not say all.
+    pub asked: Mutex<(Epoch, BTreeSet<DeviceId>)>,
+}
+
+/// What other tasks leave for the owner task.
+#[derive(Default)]
+struct Inbox {
+    queue: Mutex<Queue>,
+    /// Set by a reader that found a member silent or closed; the owner task checks it.
+    suspects: Mutex<Vec<MemberRef>>,
+    /// The cleaner may have new work since the owner task last checked.
+    wakes_cleaner: AtomicBool,
+    waker: AtomicWaker,
+}
+
 pub(super) struct Shared {
     pub id: VolumeId,
     pub env: Env,
@@ -311,36 +378,16 @@ pub(super) struct Shared {
     pub memory: Arc<SegmentMemory>,
     /// Whether writes are acknowledged only when they are on stable media.
     pub persists: AtomicBool,
-    /// See [`super::Volume::set_compression`].
-    pub compresses: AtomicBool,
     pub cipher: Cipher,
     /// The volume is encrypted, and a checkpoint has counted all the plain data that guests wrote before.
     pub is_plain_listed: AtomicBool,
-    /// The bucket must be listed again, because a deletion has failed.
-    pub(super) has_cold_garbage: AtomicBool,
     pub decompressor: Arc<Decompressor>,
     pub reader: Arc<SegmentReader>,
-    /// See [`VolumeStatus::is_settled`].
-    is_settled: AtomicBool,
-    /// Whether the pool was under pressure, or close to it, when the cleaner last asked.
-    pub is_nearly_full: AtomicBool,
-    /// See [`super::Volume::always_separate_lifetimes`].
-    pub always_separates_lifetimes: AtomicBool,
-    /// See [`VolumeStatus::is_paced`].
-    pub is_paced: AtomicBool,
-    /// See [`VolumeStatus::is_stuck`].
-    pub is_stuck: AtomicBool,
-    /// The [doubtful bytes](Index::doubtful_bytes) in which a sample has found no further garbage.
-    pub sampled_bytes: AtomicU64,
     /// See [`crate::Volume::limit_unsealed`].
     pub unsealed_bytes_max: AtomicU64,
-    /// See [`super::Volume::reclaim`].
-    pub is_recount_requested: AtomicBool,
-    /// The live lists of pins are being read.
-    pub is_counting_pins: AtomicBool,
-    /// Held by the scan of [`super::Volume::count_live`].
-    pub counting_live: tokio::sync::Mutex<()>,
     pub tuning: Tuning,
+    pub settings: Settings,
+    pub jobs: Jobs,
     pub generation: Generation,
     pub counters: Counters,
     pub health: watch::Sender<Health>,
@@ -354,44 +401,22 @@ pub(super) struct Shared {
     size: AtomicU64,
     /// The number of the next segment.
     next_number: AtomicU64,
-    queue: Mutex<Queue>,
+    inbox: Inbox,
     /// No read may be confirmed: the register may know another set than the one that serves.
     reads_paused: AtomicBool,
-    waker: AtomicWaker,
-    /// Set by a reader that found a member silent or closed; the owner task checks it.
-    suspects: Mutex<Vec<MemberRef>>,
     waiting_reads: Mutex<WaitingReads>,
     /// Writes wait for a journal set, and no device has space for one.
     lacks_journal_space: AtomicBool,
-    /// See [`super::Volume::keep_warm`].
-    pub keeps_warm: AtomicBool,
-    /// See [`VolumeStatus::cooling_bytes`].
-    pub tiering_bytes: AtomicU64,
-    /// The cleaner may have new work since the owner task last checked.
-    wakes_cleaner: AtomicBool,
     /// When it was last said that a seal waits, in nanoseconds; 0: never.
     reported: AtomicU64,
     /// `None`: there has been space since.
     shortage: Mutex<Option<SpaceShortage>>,
-    /// See [`VolumeStatus::repair_rate`].
-    pub repair_rate: Mutex<RepairRate>,
     /// See [`VolumeStatus::unchecked`].
     pub unchecked: AtomicBool,
-    /// See [`super::Volume::report_activity`].
-    pub activity: std::sync::OnceLock<Arc<AtomicBool>>,
-    /// See [`super::Volume::ask_for_space_with`].
-    pub has_ample_space: std::sync::OnceLock<super::SpaceQuery>,
-    pub source: std::sync::OnceLock<super::SourceReader>,
     /// See [`VolumeStatus::is_flat`].
     pub is_flat: watch::Sender<bool>,
-    /// Why nothing is copied though something is to be.
-    pub fetch_waits: Mutex<Option<&'static str>>,
-    /// See [`super::Volume::settled`].
-    pub settled: watch::Sender<Option<u64>>,
     /// See [`VolumeStatus::checked_epoch`].
     pub checked_epoch: AtomicU64,
-    /// The map under which devices were asked last what they hold, and those that did not say all.
-    pub asked: Mutex<(Epoch, BTreeSet<DeviceId>)>,
     pub losses: Losses,
 }
 
@@ -405,11 +430,8 @@ impl Shared {
         }
         Arc::new(Self {
             is_plain_listed: AtomicBool::new(cipher.is_enabled()),
-            has_cold_garbage: AtomicBool::new(false),
             cipher,
             reader: SegmentReader::for_owner(&config, losses.clone()),
-            is_settled: AtomicBool::new(false),
-            compresses: AtomicBool::new(false),
             decompressor: Decompressor::new(&config),
             id: config.id,
             env: config.env,
@@ -430,38 +452,20 @@ impl Shared {
             read_token: Mutex::new(Arc::new(())),
             size: AtomicU64::new(recovered.register.size),
             next_number: AtomicU64::new(recovered.next_number),
-            queue: Mutex::new(Queue::default()),
+            inbox: Inbox::default(),
+            settings: Settings::default(),
+            jobs: Jobs::default(),
             reads_paused: AtomicBool::new(false),
-            waker: AtomicWaker::new(),
-            suspects: Mutex::new(Vec::new()),
             waiting_reads: Mutex::default(),
             lacks_journal_space: AtomicBool::default(),
-            wakes_cleaner: AtomicBool::new(false),
-            keeps_warm: AtomicBool::new(false),
-            tiering_bytes: AtomicU64::new(0),
             reported: AtomicU64::new(0),
             shortage: Mutex::default(),
-            is_nearly_full: AtomicBool::new(false),
-            always_separates_lifetimes: AtomicBool::new(false),
-            is_paced: AtomicBool::new(false),
-            is_stuck: AtomicBool::new(false),
-            sampled_bytes: AtomicU64::new(0),
             unsealed_bytes_max: AtomicU64::new(u64::MAX),
-            is_recount_requested: AtomicBool::new(false),
-            is_counting_pins: AtomicBool::new(false),
-            counting_live: <_>::default(),
-            repair_rate: Mutex::default(),
             // The owner before may have known of missing positions without recording them.
             unchecked: AtomicBool::new(!is_empty),
             is_flat: watch::Sender::new(!recovered.index.has_origins()),
-            fetch_waits: Mutex::default(),
-            settled: watch::Sender::new(None),
             // Of nothing nothing is missing.
             checked_epoch: AtomicU64::new(if is_empty { config.store.map_epoch().0 } else { 0 }),
-            asked: Mutex::default(),
-            activity: std::sync::OnceLock::new(),
-            has_ample_space: std::sync::OnceLock::new(),
-            source: std::sync::OnceLock::new(),
             losses,
             store: config.store,
         })
@@ -472,7 +476,7 @@ impl Shared {
     }
 
     pub(super) fn compresses(&self) -> bool {
-        self.compresses.load(Ordering::Relaxed)
+        self.settings.compresses.load(Ordering::Relaxed)
     }
 
     /// What the tags of so many blocks add to a new segment.
@@ -544,12 +548,12 @@ impl Shared {
     ) -> Outcome<()> {
         let (mut done, outcome) = Done::new(self.env.now());
         done.fills_under = fills_under;
-        let mut queue = self.queue.lock().expect("queue lock");
+        let mut queue = self.inbox.queue.lock().expect("queue lock");
         // Otherwise `done` is dropped, which gives the final error.
         if !queue.closed {
             queue.requests.push_back(Request { operation, done });
             drop(queue);
-            self.waker.wake();
+            self.inbox.waker.wake();
         }
         let shared = Arc::clone(self);
         Box::pin(async move { outcome.await.unwrap_or_else(|_| Err(shared.final_error())) })
@@ -557,7 +561,7 @@ impl Shared {
 
     /// The owner task has ended: later requests are refused. Answers those that still wait.
     pub(super) fn close_queue(&self) -> VecDeque<Request> {
-        let mut queue = self.queue.lock().expect("queue lock");
+        let mut queue = self.inbox.queue.lock().expect("queue lock");
         queue.closed = true;
         std::mem::take(&mut queue.requests)
     }
@@ -573,47 +577,47 @@ impl Shared {
     /// Removes all waiting requests. The queue keeps its capacity.
     #[expect(clippy::drain_collect, reason = "taking the queue would take its capacity")]
     pub(super) fn take_requests(&self) -> VecDeque<Request> {
-        self.queue.lock().expect("queue lock").requests.drain(..).collect()
+        self.inbox.queue.lock().expect("queue lock").requests.drain(..).collect()
     }
 
     pub(super) fn has_requests(&self) -> bool {
-        !self.queue.lock().expect("queue lock").requests.is_empty()
+        !self.inbox.queue.lock().expect("queue lock").requests.is_empty()
     }
 
     pub(super) fn register_waker(&self, waker: &std::task::Waker) {
-        self.waker.register(waker);
+        self.inbox.waker.register(waker);
     }
 
     pub(super) fn suspect(&self, member: MemberRef) {
-        self.suspects.lock().expect("suspects lock").push(member);
-        self.waker.wake();
+        self.inbox.suspects.lock().expect("suspects lock").push(member);
+        self.inbox.waker.wake();
     }
 
     pub(super) fn take_suspects(&self) -> Vec<MemberRef> {
-        std::mem::take(&mut self.suspects.lock().expect("suspects lock"))
+        std::mem::take(&mut self.inbox.suspects.lock().expect("suspects lock"))
     }
 
     pub(super) fn has_suspects(&self) -> bool {
-        !self.suspects.lock().expect("suspects lock").is_empty()
+        !self.inbox.suspects.lock().expect("suspects lock").is_empty()
     }
 
     pub(super) fn is_settled(&self) -> bool {
-        self.is_settled.load(Ordering::Relaxed)
+        self.jobs.is_settled.load(Ordering::Relaxed)
     }
 
     pub(super) fn set_settled(&self, is_settled: bool) {
-        self.is_settled.store(is_settled, Ordering::Relaxed);
+        self.jobs.is_settled.store(is_settled, Ordering::Relaxed);
     }
 
     /// For tasks other than the owner's.
     pub(super) fn wake_cleaner(&self) {
-        if !self.wakes_cleaner.swap(true, Ordering::Relaxed) {
-            self.waker.wake();
+        if !self.inbox.wakes_cleaner.swap(true, Ordering::Relaxed) {
+            self.inbox.waker.wake();
         }
     }
 
     pub(super) fn take_cleaner_wakeup(&self) -> bool {
-        self.wakes_cleaner.swap(false, Ordering::Relaxed)
+        self.inbox.wakes_cleaner.swap(false, Ordering::Relaxed)
     }
 
     pub(super) fn read_token(&self) -> Arc<()> {
@@ -710,7 +714,7 @@ impl Shared {
 
     pub(super) fn stop(&self, health: Health) {
         self.set_health(health);
-        self.waker.wake();
+        self.inbox.waker.wake();
     }
 
     pub(super) fn final_error(&self) -> VolumeError {
@@ -722,7 +726,7 @@ impl Shared {
 
     /// The status may have changed. Volumes on all cores share the flag, so it is written only if it is clear.
     pub(super) fn note_activity(&self) {
-        if let Some(flag) = self.activity.get().filter(|flag| !flag.load(Ordering::Relaxed)) {
+        if let Some(flag) = self.settings.activity.get().filter(|flag| !flag.load(Ordering::Relaxed)) {
             flag.store(true, Ordering::Release);
         }
     }
@@ -733,7 +737,7 @@ impl Shared {
         let checked = Epoch(self.checked_epoch.load(Ordering::Acquire));
         let (epoch, mut lacks) = match checked >= since {
             true => (checked, BTreeSet::new()),
-            false => self.asked.lock().expect("asked lock").clone(),
+            false => self.jobs.asked.lock().expect("asked lock").clone(),
         };
         lacks.extend(self.open.stranded().into_iter().flat_map(|(rows, _)| self.store.positions(rows.pg)).flatten());
         let missing = self.index.missing();
@@ -746,13 +750,13 @@ impl Shared {
     pub(super) fn unsampled_bytes(&self) -> u64 {
         const DIVISOR: u64 = 16;
         let doubtful = self.index.doubtful_bytes();
-        let unsampled = doubtful.saturating_sub(self.sampled_bytes.fetch_min(doubtful, Ordering::Relaxed));
+        let unsampled = doubtful.saturating_sub(self.jobs.sampled_bytes.fetch_min(doubtful, Ordering::Relaxed));
         if unsampled > self.index.stored_bytes() / DIVISOR { unsampled } else { 0 }
     }
 
     pub(super) fn space_use(&self) -> SpaceUse {
         let space = self.index.space_use(self.open.size().1);
-        let more = if self.is_counting_pins.load(Ordering::Relaxed) { u64::MAX } else { self.unsampled_bytes() };
+        let more = if self.jobs.is_counting_pins.load(Ordering::Relaxed) { u64::MAX } else { self.unsampled_bytes() };
         SpaceUse { uncounted_bytes: space.uncounted_bytes.saturating_add(more).min(space.needed_bytes), ..space }
     }
 
@@ -801,20 +805,20 @@ impl Shared {
             space: self.space_use(),
             lacks_space: self.shortage().is_some(),
             waits: self.waits(),
-            is_stuck: self.is_stuck.load(Ordering::Relaxed),
-            is_paced: self.is_paced.load(Ordering::Relaxed),
+            is_stuck: self.jobs.is_stuck.load(Ordering::Relaxed),
+            is_paced: self.jobs.is_paced.load(Ordering::Relaxed),
             cold: self.index.cold(),
-            cooling_bytes: self.tiering_bytes.load(Ordering::Relaxed),
+            cooling_bytes: self.jobs.tiering_bytes.load(Ordering::Relaxed),
             borrowed_bytes: self.index.borrowed_bytes().0,
             is_flat: *self.is_flat.borrow(),
             elsewhere: self.index.elsewhere(),
-            fetch_waits: *self.fetch_waits.lock().expect("fetch lock"),
+            fetch_waits: *self.jobs.fetch_waits.lock().expect("fetch lock"),
             members: set.members.iter().map(|member| member.at).collect(),
             members_wanted: self.store.set_size(),
             segments: self.index.segment_count(),
             segments_with_holes: self.open.stranded().len() + self.index.hole_count(),
             segments_lost: self.segments_lost(),
-            repair_rate: self.repair_rate.lock().expect("rate lock").at(self.env.now()),
+            repair_rate: self.jobs.repair_rate.lock().expect("rate lock").at(self.env.now()),
             repair_gives_way: self.store.gives_way(),
             unchecked,
             checked_epoch,

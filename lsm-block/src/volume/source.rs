@@ -39,7 +39,7 @@ pub(super) async fn complete(
         return Ok(Some(pieces));
     };
     let failed = |reason: &str| VolumeError::Source { reason: reason.to_owned(), may_return: false };
-    let read = shared.source.get().ok_or_else(|| failed("it is unknown"))?;
+    let read = shared.settings.source.get().ok_or_else(|| failed("it is unknown"))?;
     let (first, end) = (first as u64, last as u64 + 1);
     let (mut reading, mut now) = (read(range.start.0 + first..range.start.0 + end), Vec::new());
     let data = match shared.env.timeout(REPORTED_AFTER, &mut reading).await {
@@ -81,11 +81,7 @@ pub(super) async fn complete(
 }
 
 async fn fill(shared: Arc<Shared>, first: u64, content: Piece) -> Result<(), VolumeError> {
-    let bytes = match &content {
-        Piece::Data(data) => data.len() as u64,
-        Piece::Hole(bytes) => *bytes,
-    };
-    let Range { start: mut at, end } = first..first + bytes / BLOCK_BYTES;
+    let Range { start: mut at, end } = first..first + content.bytes() / BLOCK_BYTES;
     loop {
         let unfetched = shared.index.unfetched(at..end).await?;
         let Some(reached) = unfetched.ranges.last().map(|range| range.end) else { return Ok(()) };
@@ -118,12 +114,12 @@ async fn fill(shared: Arc<Shared>, first: u64, content: Piece) -> Result<(), Vol
 impl Volume {
     /// Lets reads reach the source. Until then, those of unfetched blocks fail. Only the first call has an effect.
     pub fn set_source(&self, read: SourceReader) {
-        self.shared.source.get_or_init(|| read);
+        self.shared.settings.source.get_or_init(|| read);
     }
 
     /// Whether it may have an unfetched block.
     pub fn needs_source(&self) -> bool {
-        self.shared.source.get().is_some() && !self.unfetched_bounds().is_empty()
+        self.shared.settings.source.get().is_some() && !self.unfetched_bounds().is_empty()
     }
 
     /// No block outside of these is unfetched.

@@ -299,7 +299,7 @@ fn bad_sectors_behind_the_end_of_the_log_do_not_hide_it() {
             volume.write(block * BLOCK_BYTES, data, false).await.expect("a write");
         }
         volume.abandon();
-        rig.store.devices().into_iter().for_each(|device| rig.store.set_unreadable(device, 256 << 10));
+        rig.store.devices().into_iter().for_each(|device| rig.store.set_bad_sectors(device, 256 << 10..u64::MAX));
         let volume = env.timeout(Duration::from_secs(30), rig.open()).await.expect("the volume opens");
         let image = rig.read_all(&volume).await;
         for block in 0..4_usize {

@@ -212,7 +212,7 @@ impl Checkpointer {
     /// of a witness on stand-ins for shards that are no longer missing.
     pub(super) fn note_repairs(&mut self, cx: &Context, before: usize) {
         let degraded = cx.shared.index.hole_count();
-        self.has_new_repairs |= degraded < before && cx.shared.store.has_witness();
+        self.has_new_repairs |= degraded < before && !cx.shared.store.witness_devices().is_empty();
         if self.has_new_repairs {
             self.schedule(cx, if degraded == 0 { Duration::ZERO } else { REPAIRS_WITHIN });
         }

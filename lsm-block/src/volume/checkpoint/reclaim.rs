@@ -61,7 +61,7 @@ impl Reclaimer {
                 cx.shared.is_flat.send_replace(true);
             }
             if settled.is_some() {
-                cx.shared.settled.send_replace(settled);
+                cx.shared.jobs.settled.send_replace(settled);
             }
             if !names.is_empty() {
                 count(&cx.shared.counters.freed_segments, names.len() as u64);

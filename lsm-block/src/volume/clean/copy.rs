@@ -4,15 +4,15 @@ use super::encrypt::Draft;
 use super::pack::{self, Candidate, Member, SURVEYED_AT_ONCE};
 use crate::error::VolumeError;
 use crate::index::{Change, Forward, Found, Index, IndexError, Place, SegmentLocation};
-use crate::segment::Footer;
 use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::compressed::Saving;
 use crate::segment::map::{BlockMap, MEMBER_POSITIONS_MAX};
 use crate::segment::tags::{PAGE_TAGS, Protection, Tags};
+use crate::segment::{BLOCK, Footer};
 use crate::store::{CopyOf, Holes, Permit, StoreError, WantedBy, Work};
 use crate::volume::read::confirm;
 use crate::volume::segments::compression::compress;
-use crate::volume::segments::footers::{BlockRef, describe_moved, encode_footer};
+use crate::volume::segments::footers::{BlockRef, describe_moved, encode_footer, newest_by_address};
 use crate::volume::segments::reader::{Blocks, Contents, Description, SegmentReader};
 use crate::volume::shared::Shared;
 use futures::future::try_join_all;
@@ -24,7 +24,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use xsan_env::{Buf, BufMut, yield_now};
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, ErrorKind, SealedSegment, SegmentName, Version, crc32c};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// Live blocks that lie so near to each other are read at once, with the dead ones between them: another call costs more.
 const GAP_BLOCKS: u32 = 4;
 /// The same in a plain segment, where the dead ones need not be verified.
@@ -198,18 +197,8 @@ async fn read_members(
         let contents = shared.reader.contents(listed, known.take()).await?;
         let blocks = contents.blocks();
         let Contents { location: found, stored, map } = contents;
-        read.push((
-            Victim {
-                emptied,
-                listed,
-                found,
-                map,
-                crcs: Arc::clone(&stored.crcs),
-                tags: Arc::clone(&stored.tags),
-                prefetched: Mutex::default(),
-            },
-            blocks,
-        ));
+        let (crcs, tags) = (Arc::clone(&stored.crcs), Arc::clone(&stored.tags));
+        read.push((Victim { emptied, listed, found, map, crcs, tags, prefetched: Mutex::default() }, blocks));
         *known = Some(stored);
         yield_now().await;
     }
@@ -217,10 +206,9 @@ async fn read_members(
 }
 
 /// Those blocks that the index finds where they are, in the order of their addresses.
-async fn alive(index: &Index, mut blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>, IndexError> {
-    // A block that was written twice lies there twice: only the newer one can be alive, or the later one of equal versions.
-    blocks.sort_unstable_by_key(|block| (block.lba, Reverse((block.version, block.place.position))));
-    blocks.dedup_by_key(|block| block.lba);
+async fn alive(index: &Index, blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>, IndexError> {
+    // A block that was written twice lies there twice, and only one can be alive.
+    let blocks = newest_by_address(blocks);
     let mut alive = Vec::with_capacity(blocks.len());
     let mut found = Vec::new();
     for (turn, run) in blocks.chunk_by(|a, b| a.lba.0 + 1 == b.lba.0).enumerate() {

@@ -156,7 +156,7 @@ impl Cleaner {
             Ok(None) => None,
             Ok(Some(copy)) if self.is_redundant_enough(shared, &copy) => {
                 self.copied_bytes += copy.sealed.bytes;
-                shared.is_stuck.store(false, Ordering::Relaxed);
+                shared.jobs.is_stuck.store(false, Ordering::Relaxed);
                 enter(shared, copy);
                 self.continue_rewrite(shared);
                 None

@@ -123,7 +123,7 @@ async fn may_duplicate(shared: &Shared) -> bool {
     let index = &shared.index;
     let live_bytes = index.live_blocks().saturating_mul(BLOCK_BYTES).saturating_sub(index.saved_bytes());
     let is_within_limit = index.newest_pin() > 0 && index.held_bytes() < live_bytes;
-    match shared.has_ample_space.get() {
+    match shared.settings.has_ample_space.get() {
         Some(has_ample_space) if is_within_limit => has_ample_space().await,
         _ => false,
     }

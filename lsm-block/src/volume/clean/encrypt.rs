@@ -2,6 +2,7 @@
 //! All others are copied as they are.
 
 use crate::error::VolumeError;
+use crate::segment::BLOCK;
 use crate::segment::tags::Tags;
 use crate::store::StoreError;
 use crate::volume::segments::footers::BlockRef;
@@ -9,7 +10,6 @@ use crate::volume::shared::Shared;
 use xsan_env::{Buf, yield_now};
 use xsan_types::{BLOCK_BYTES, crc32c};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// Blocks between two chances for other tasks.
 const BLOCKS_PER_TURN: u32 = 64;
 

@@ -44,7 +44,7 @@ impl Cleaner {
         let waits = matches!(next, Migration::Nothing)
             && shared.index.has_unwanted()
             && (!shared.index.is_merging() || self.is_urgent());
-        *shared.fetch_waits.lock().expect("fetch lock") = waits.then_some(why);
+        *shared.jobs.fetch_waits.lock().expect("fetch lock") = waits.then_some(why);
         next
     }
 

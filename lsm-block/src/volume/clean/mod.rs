@@ -220,7 +220,7 @@ impl Cleaner {
 
     /// Whether it may find more garbage soon.
     pub(super) fn is_counting(&self, shared: &Shared) -> bool {
-        self.recount.is_scanning() || self.is_adding_up || shared.is_counting_pins.load(Ordering::Relaxed)
+        self.recount.is_scanning() || self.is_adding_up || shared.jobs.is_counting_pins.load(Ordering::Relaxed)
     }
 
     /// Whether a change of nodes may give it work. Each pass begins by asking all nodes for their free space.
@@ -255,7 +255,7 @@ impl Cleaner {
     /// An idle period has passed. Returns whether the cleaner should look for work, because guests now write little.
     pub(super) fn note_period(&mut self, shared: &Shared, written_bytes: u64) -> bool {
         let has_fallen = self.load.end_period(written_bytes, shared.tuning.segment_bytes);
-        has_fallen && shared.is_nearly_full.load(Ordering::Relaxed)
+        has_fallen && shared.jobs.is_nearly_full.load(Ordering::Relaxed)
     }
 
     pub(super) fn note_unavailable(&mut self, met_unavailable: bool) {
@@ -278,14 +278,14 @@ impl Cleaner {
         (self.delays_writes, self.has_delayed_writes, self.has_paced_pass) = (true, true, true);
         count(&cx.shared.counters.paced_micros, delay.as_micros() as u64);
         cx.after(delay, Event::Clean(CleanEvent::WritesResume));
-        if !cx.shared.is_paced.load(Ordering::Relaxed) {
+        if !cx.shared.jobs.is_paced.load(Ordering::Relaxed) {
             self.report_pacing(cx);
         }
     }
 
     fn report_pacing(&mut self, cx: &Context) {
         let is_paced = std::mem::take(&mut self.has_delayed_writes);
-        cx.shared.is_paced.store(is_paced, Ordering::Relaxed);
+        cx.shared.jobs.is_paced.store(is_paced, Ordering::Relaxed);
         if is_paced {
             cx.after(PACING_REPORTED_FOR, Event::Clean(CleanEvent::PacingReport));
         }
@@ -338,7 +338,7 @@ impl Cleaner {
     }
 
     fn count_pins(&self, cx: &Context) {
-        if cx.shared.index.has_uncounted_pins() && !cx.shared.is_counting_pins.swap(true, Ordering::Relaxed) {
+        if cx.shared.index.has_uncounted_pins() && !cx.shared.jobs.is_counting_pins.swap(true, Ordering::Relaxed) {
             let index = Arc::clone(&cx.shared.index);
             let counted = || Event::Clean(CleanEvent::PinsCounted);
             cx.spawn("volume-pin-counts", counted(), async move { index.count_pins().map(|()| counted()).await });
@@ -388,14 +388,14 @@ impl Cleaner {
         (self.met_unavailable, self.migration_failed, self.kept_below) = (false, false, None);
         shared.index.read_less(false);
         // A sample may have failed for the same reason.
-        shared.sampled_bytes.store(0, Ordering::Relaxed);
+        shared.jobs.sampled_bytes.store(0, Ordering::Relaxed);
     }
 
     pub(super) fn handle(&mut self, volume: &mut Handles, event: CleanEvent) {
         match event {
             CleanEvent::Timer => self.wake(volume),
             CleanEvent::PinsCounted => {
-                volume.cx.shared.is_counting_pins.store(false, Ordering::Relaxed);
+                volume.cx.shared.jobs.is_counting_pins.store(false, Ordering::Relaxed);
                 self.add_up(volume.cx);
                 self.begin_pass(volume);
             }
@@ -450,7 +450,7 @@ impl Cleaner {
         let until_check = (need.spare_bytes / SPARE_DIVISOR).clamp(shared.tuning.segment_bytes, interval);
         (self.need, self.check_at_bytes) = (need, volume.written_bytes + until_check);
         self.kept_below = need.keeps_garbage.then(|| self.kept_below.unwrap_or_else(|| shared.next_number()));
-        shared.is_nearly_full.store(self.is_under_pressure() || need.taken > NEARLY_FULL, Ordering::Relaxed);
+        shared.jobs.is_nearly_full.store(self.is_under_pressure() || need.taken > NEARLY_FULL, Ordering::Relaxed);
         let is_quiet = self.is_quiet(volume.next_batch);
         let makes_room =
             need.taken > BURST_ROOM_FROM && self.load.is_light(volume.written_bytes, shared.tuning.segment_bytes);
@@ -459,20 +459,20 @@ impl Cleaner {
         let limits = limits(shared, need, is_thorough);
         let is_outdated = volume.checkpoints.trimmed_bytes() >= shared.tuning.segment_bytes
             || volume.checkpoints.bytes_since(volume.written_bytes) >= interval.max(stored / PASS_DIVISOR);
-        let is_awaited = shared.is_recount_requested.load(Ordering::Relaxed);
+        let is_awaited = shared.settings.is_recount_requested.load(Ordering::Relaxed);
         self.moving = None;
         let needs_checkpoint = self.recount.advance(volume, need, is_quiet) || self.is_under_pressure() && is_outdated;
         let is_scan_brief = self.recount.is_scanning() && index.is_cheap_to_scan() && !self.has_scanned;
         if !needs_checkpoint && is_scan_brief && self.is_under_pressure() && !self.is_urgent() {
             // It will show better victims, and its end wakes the cleaner.
             shared.set_settled(false);
-            shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
+            shared.jobs.is_stuck.store(self.has_failed, Ordering::Relaxed);
             self.stage = Stage::Idle;
             return;
         }
         self.set_pace(shared, limits);
         if needs_checkpoint {
-            shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
+            shared.jobs.is_stuck.store(self.has_failed, Ordering::Relaxed);
             // Much garbage is not counted until the next checkpoint.
             (self.stage, self.freeing_space) = (Stage::Idle, Some(store.make_room()));
             return volume.checkpoints.schedule_for_space(cx);
@@ -508,7 +508,7 @@ impl Cleaner {
             Migration::Nothing => Vec::new(),
         };
         if victims.is_empty() && matches!(self.purpose, Purpose::Move(_)) {
-            shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
+            shared.jobs.is_stuck.store(self.has_failed, Ordering::Relaxed);
             self.stage = Stage::Idle;
             return self.pause(cx, DELETION_TIMEOUT);
         }
@@ -517,7 +517,7 @@ impl Cleaner {
         shared.set_settled(is_settled);
         // After a failure, only a copy that succeeds ends that.
         let is_stuck = if victims.is_empty() { !self.is_counting(shared) } else { self.has_failed };
-        shared.is_stuck.store(is_stuck, Ordering::Relaxed);
+        shared.jobs.is_stuck.store(is_stuck, Ordering::Relaxed);
         self.has_released &= !(is_settled && is_thorough);
         if victims.is_empty() || self.is_migrating() {
             // Nothing frees space that slower guests could wait for.
@@ -604,7 +604,7 @@ impl Cleaner {
         self.pace.lift();
         (self.has_failed, self.moving) = (true, None);
         if volume.checkpoints.has_failed() {
-            volume.cx.shared.is_stuck.store(true, Ordering::Relaxed);
+            volume.cx.shared.jobs.is_stuck.store(true, Ordering::Relaxed);
         }
         if !self.is_running() {
             return;
@@ -657,7 +657,7 @@ impl Cleaner {
 
             self.was_useful |= self.gained_bytes > 0 || matches!(self.purpose, Purpose::Move(_));
             self.has_failed = self.gained_bytes == 0 && self.purpose == Purpose::Garbage;
-            volume.cx.shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
+            volume.cx.shared.jobs.is_stuck.store(self.has_failed, Ordering::Relaxed);
             if self.has_failed {
                 volume.cx.shared.set_settled(true);
                 // The next pass would gain as little.

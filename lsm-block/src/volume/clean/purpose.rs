@@ -81,7 +81,7 @@ impl Cleaner {
 }
 
 fn trust_counts(shared: &Shared) {
-    shared.sampled_bytes.store(shared.index.doubtful_bytes(), Ordering::Relaxed);
+    shared.jobs.sampled_bytes.store(shared.index.doubtful_bytes(), Ordering::Relaxed);
 }
 
 /// The first segments, as far as there is space for their copies.

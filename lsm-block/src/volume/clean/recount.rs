@@ -34,7 +34,8 @@ impl Recount {
     /// Begins a scan if one is due, and returns whether a checkpoint is.
     pub(super) fn advance(&mut self, volume: &Handles, need: Need, is_quiet: bool) -> bool {
         let (shared, index) = (&volume.cx.shared, &volume.cx.shared.index);
-        let is_exact = shared.is_recount_requested.swap(false, Ordering::Relaxed) || is_quiet && need.part >= 1.0;
+        let is_exact =
+            shared.settings.is_recount_requested.swap(false, Ordering::Relaxed) || is_quiet && need.part >= 1.0;
         let tolerated = match is_exact {
             true => index.space_use(0).needed_bytes / UNCOUNTED_DIVISOR_EXACT,
             false => index.stored_bytes().max(shared.tuning.segment_bytes) / UNCOUNTED_DIVISOR,

@@ -359,10 +359,7 @@ async fn fetch_blocks(runs: Vec<Run>, read: ReadStored<'_>) -> Result<Vec<Piece>
 pub(super) fn trim(pieces: Vec<Piece>, mut skip: u64, mut length: u64) -> Vec<Piece> {
     let mut out = Vec::with_capacity(pieces.len());
     for piece in pieces {
-        let bytes = match &piece {
-            Piece::Data(data) => data.len() as u64,
-            Piece::Hole(bytes) => *bytes,
-        };
+        let bytes = piece.bytes();
         let start = skip.min(bytes);
         skip -= start;
         let take = (bytes - start).min(length);

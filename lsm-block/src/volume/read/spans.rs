@@ -4,6 +4,7 @@
 //! If that fails, or the span cannot be read, the run is read by itself, which also repairs the damage.
 
 use super::{Run, Stored};
+use crate::segment::BLOCK;
 use crate::store::StoreResult;
 use crate::volume::segments::reader::SegmentReader;
 use futures::FutureExt;
@@ -12,9 +13,8 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
-use xsan_types::{BLOCK_BYTES, crc32c};
+use xsan_types::crc32c;
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// A request costs about as much as reading this many more blocks.
 const REQUEST_BLOCKS: u32 = 2;
 /// Larger buffers are not pooled.

@@ -13,7 +13,7 @@ use crate::volume::segments::compression::Decompressor;
 use crate::volume::segments::footers::{self, changes_of, encode_footer};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::Buf;
-use xsan_types::{BLOCK_BYTES, ErrorKind, MemberState, SealedSegment, SegmentName, crc32c};
+use xsan_types::{BLOCK_BYTES, MemberState, SealedSegment, SegmentName, crc32c};
 
 /// Footers that a takeover reads at the same time.
 const FOOTERS_AT_ONCE: usize = 32;
@@ -52,7 +52,7 @@ impl Recovery<'_> {
         for name in by_number {
             self.largest_number = self.largest_number.max(name.number);
 
-            let mut scan = replay::Scan::new(self.config, name, journal.sources(name));
+            let mut scan = replay::Scan::new(self.config, name, &journal.members);
             while let Some(Replayed { header, data }) = self.next_record(journal, &mut scan).await? {
                 self.note_step();
                 bands.marks.extend(header.durability.mark);
@@ -76,13 +76,8 @@ impl Recovery<'_> {
 
     async fn read_footer(&self, sealed: &SealedSegment) -> Result<Footer, VolumeError> {
         let decompressor = Decompressor::new(self.config);
-        loop {
-            match footers::read_footer(&decompressor, sealed, footers::Tier::Devices, WantedBy::Engine).await {
-                // Fewer than k shards: wait, never skip (C11).
-                Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
-                result => return result.map(|(footer, _)| footer),
-            }
-        }
+        let read = || footers::read_footer(&decompressor, sealed, footers::Tier::Devices, WantedBy::Engine);
+        Ok(self.when_available(read).await?.0)
     }
 
     /// Adds the blocks of a record to `resealed`, which is sealed first if it is full.

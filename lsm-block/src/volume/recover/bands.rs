@@ -136,7 +136,7 @@ impl Recovery<'_> {
                 if self.index.supersedes(BlockRange { start: block.lba, count: 1 }, block.version) {
                     continue;
                 }
-                let bytes = self.rescue(rows, block).await?;
+                let bytes = self.when_available(|| rows.rescue(&*self.config.store, block)).await?;
                 if bytes.is_some() {
                     tags.set(left.len() as u32, tag);
                     left.push(block)
@@ -154,15 +154,6 @@ impl Recovery<'_> {
             self.reseal(Resealer { body, footer: describe_moved(name, &left, tags).0 }).await?;
         }
         Ok(())
-    }
-
-    async fn rescue(&self, rows: OpenRows, block: BlockRef) -> Result<Option<Buf>, VolumeError> {
-        loop {
-            match rows.rescue(&*self.config.store, block).await {
-                Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
-                left => return Ok(left?),
-            }
-        }
     }
 }
 

@@ -1,14 +1,13 @@
 //! A new owner closes the members of the registered journal set, and learns what they have (P10, steps 2 and 3).
 
 use super::Recovery;
-use super::replay::Source;
 use crate::error::VolumeError;
 use crate::store::{Outage, StoreError, StoreResult};
 use futures::future::{FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::time::Duration;
 use xsan_env::Moment;
-use xsan_types::{ClosedMember, DeviceId, ErrorKind, JournalSet, MemberState, SegmentName};
+use xsan_types::{ClosedMember, DeviceId, ErrorKind, JournalSet, MemberState};
 
 /// How long other members are waited for when a live one has answered.
 const OTHERS_WITHIN: Duration = Duration::from_millis(100);
@@ -45,18 +44,6 @@ impl Journal {
             (self.members, self.silent) = (kept, self.silent + omitted.len());
         }
         is_possible
-    }
-
-    /// The replicas of an open segment.
-    pub(super) fn sources(&self, name: SegmentName) -> Vec<Source> {
-        self.members
-            .iter()
-            .filter_map(|(device, closed)| {
-                let replica = closed.replicas.iter().find(|replica| replica.segment == name)?;
-                let (length, complete) = (replica.length, replica.complete);
-                Some(Source { device: *device, set: closed.set, length, complete })
-            })
-            .collect()
     }
 
     /// Whether some member is not read, which may have more than the others.

@@ -51,7 +51,7 @@ impl Recovery<'_> {
             members().flat_map(|closed| &closed.replicas).map(|replica| replica.segment).collect();
         for name in open {
             numbers.insert(name.number);
-            let mut scan = Scan::new(self.config, name, journal.sources(name));
+            let mut scan = Scan::new(self.config, name, &journal.members);
             while let Some(record) = scan.next().await.ok()? {
                 numbers.extend(record.header.rows.map(|rows| rows.number));
             }

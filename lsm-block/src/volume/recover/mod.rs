@@ -8,7 +8,7 @@ pub mod replay;
 mod suspect;
 
 use super::VolumeConfig;
-use super::register::REPEAT_AFTER;
+use super::register::answer;
 use super::shared::{Member, ServingSet};
 use crate::error::VolumeError;
 use crate::index::{Index, LBA_MAX, Upkeep};
@@ -122,7 +122,7 @@ pub(super) async fn roll_back(
     Ok(())
 }
 
-/// A register change, repeated until it is answered (C18, H4).
+/// A register change, repeated with one token until it is answered.
 async fn change(
     config: &VolumeConfig,
     generation: Generation,
@@ -130,14 +130,11 @@ async fn change(
     change: RegisterChange,
 ) -> Result<Register, VolumeError> {
     let token = ChangeToken(config.env.random_u128());
-    loop {
-        match config.registers.change(config.id, generation, version, token, change.clone()).await {
-            Ok(register) => return Ok(register),
-            Err(RegisterError::NoAnswer) => config.env.sleep(REPEAT_AFTER).await,
-            Err(RegisterError::NewerOwner { current, .. }) => return Err(VolumeError::Fenced(current)),
-            Err(error) => return Err(error.into()),
-        }
-    }
+    let call = || config.registers.change(config.id, generation, version, token, change.clone());
+    answer(&config.env, call).await.map_err(|error| match error {
+        RegisterError::NewerOwner { current, .. } => VolumeError::Fenced(current),
+        error => error.into(),
+    })
 }
 
 impl<'a> Recovery<'a> {
@@ -217,9 +214,7 @@ impl<'a> Recovery<'a> {
     async fn still_owner(&self) -> Result<(), VolumeError> {
         let read = self.config.registers.read(self.config.id);
         match self.config.env.timeout(RETRY_AFTER, read).await {
-            Some(Ok(register)) if register.generation > self.register.generation => {
-                Err(VolumeError::Fenced(register.generation))
-            }
+            Some(Ok(register)) => self.check_generation(&register),
             // No answer, no news.
             _ => Ok(()),
         }
@@ -237,20 +232,13 @@ impl<'a> Recovery<'a> {
     /// Fails unless the register answers that the volume is still this owner's.
     async fn confirm_owner(&self) -> Result<(), VolumeError> {
         let VolumeConfig { env, registers, id, tuning, .. } = self.config;
-        let answered = async {
-            loop {
-                match registers.read(*id).await {
-                    Err(RegisterError::NoAnswer) => env.sleep(REPEAT_AFTER).await,
-                    answer => return answer,
-                }
-            }
-        };
+        let answered = answer(env, || registers.read(*id));
         let register = env.timeout(tuning.io_timeout, answered).await.ok_or(VolumeError::TimedOut)??;
-        if register.generation > self.register.generation {
-            Err(VolumeError::Fenced(register.generation))
-        } else {
-            Ok(())
-        }
+        self.check_generation(&register)
+    }
+
+    fn check_generation(&self, now: &Register) -> Result<(), VolumeError> {
+        (now.generation <= self.register.generation).ok_or(VolumeError::Fenced(now.generation))
     }
 
     /// Steps 2 to 5: what the members have, in the index, and whether there was anything.
@@ -295,17 +283,23 @@ impl<'a> Recovery<'a> {
             return Ok(());
         };
         self.largest_number = self.largest_number.max(reference.border.max(reference.segment.number));
+        let index = self.when_available(|| self.config.open_index(self.config.id, reference)).await?;
+        // Copies that a cleaner made are named nowhere else.
+        self.largest_number = self.largest_number.max(index.largest_number());
+        index.set_pins(&self.register.pins);
+        self.index = Arc::new(index.with_policy(self.config.tuning.index));
+        Ok(())
+    }
+
+    /// Repeats a read while it finds fewer than k shards: a takeover waits, and never skips (C11).
+    async fn when_available<T, E: Into<VolumeError>, F: Future<Output = Result<T, E>>>(
+        &self,
+        read: impl Fn() -> F,
+    ) -> Result<T, VolumeError> {
         loop {
-            match self.config.open_index(self.config.id, reference).await {
-                Ok(index) => {
-                    // Copies that a cleaner made are named nowhere else.
-                    self.largest_number = self.largest_number.max(index.largest_number());
-                    index.set_pins(&self.register.pins);
-                    self.index = Arc::new(index.with_policy(self.config.tuning.index));
-                    return Ok(());
-                }
+            match read().await.map_err(E::into) {
                 Err(error) if error.kind() == ErrorKind::Unavailable => self.wait(error.to_string()).await?,
-                Err(error) => return Err(error.into()),
+                result => return result,
             }
         }
     }

@@ -7,7 +7,7 @@ use crate::store::StoreError;
 use crate::volume::VolumeConfig;
 use std::collections::BTreeSet;
 use xsan_env::Buf;
-use xsan_types::{BLOCK_BYTES, DeviceId, ErrorKind, SegmentName, SetId, crc32c};
+use xsan_types::{BLOCK_BYTES, ClosedMember, DeviceId, ErrorKind, OpenReplica, SegmentName, SetId, crc32c};
 
 /// Bytes read ahead from a member.
 const WINDOW_BYTES: u64 = 2 << 20;
@@ -15,13 +15,13 @@ const WINDOW_BYTES: u64 = 2 << 20;
 const SECTOR_BYTES: u64 = 512;
 
 /// A closed member's replica.
-pub struct Source {
-    pub device: DeviceId,
-    pub set: SetId,
+struct Source {
+    device: DeviceId,
+    set: SetId,
     /// Bytes that may hold records.
-    pub length: u64,
+    length: u64,
     /// Bytes that surely hold records.
-    pub complete: u64,
+    complete: u64,
 }
 
 /// A verified record.
@@ -59,8 +59,12 @@ struct Window {
 }
 
 impl<'a> Scan<'a> {
-    pub fn new(config: &'a VolumeConfig, segment: SegmentName, sources: Vec<Source>) -> Self {
-        let sources = sources.into_iter().map(|source| (source, Window::default())).collect();
+    pub fn new(config: &'a VolumeConfig, segment: SegmentName, members: &[(DeviceId, ClosedMember)]) -> Self {
+        let source = |(device, member): &(DeviceId, ClosedMember)| {
+            let &OpenReplica { length, complete, .. } = member.replicas.iter().find(|it| it.segment == segment)?;
+            Some((Source { device: *device, set: member.set, length, complete }, Window::default()))
+        };
+        let sources = members.iter().filter_map(source).collect();
         Self { config, segment, sources, offset: 0, unreadable: BTreeSet::new() }
     }
 
@@ -93,6 +97,11 @@ impl<'a> Scan<'a> {
             return Err(self.damaged());
         }
         Ok(None)
+    }
+
+    /// How many members have a replica.
+    pub fn copies(&self) -> usize {
+        self.sources.len()
     }
 
     /// The error for a log that is known to continue beyond the records that were read.

@@ -1,11 +1,12 @@
 //! Marks a volume as suspect when recovery cannot tell whether writes are missing (P10, docs/design/writes.md#takeover).
 
+use super::Recovery;
 use super::close::Journal;
 use super::replay::{Replayed, Scan};
-use super::{REPEAT_AFTER, Recovery};
 use crate::error::VolumeError;
 use crate::volume::AckPolicy;
-use xsan_types::{MemberState, RegisterError};
+use crate::volume::register::answer;
+use xsan_types::MemberState;
 
 /// Reasons, as the operator sees them. They name no cause: a member looks the same after a power loss, a disk reset, and the loss of
 /// its node directory.
@@ -78,12 +79,6 @@ impl Recovery<'_> {
         self.confirm_owner().await?;
         let volume = self.config.id;
         tracing::error!(%volume, reason, "the volume is suspect");
-        loop {
-            match self.config.registers.mark_suspect(volume, reason).await {
-                Ok(()) => return Ok(()),
-                Err(RegisterError::NoAnswer) => self.config.env.sleep(REPEAT_AFTER).await,
-                Err(error) => return Err(error.into()),
-            }
-        }
+        Ok(answer(&self.config.env, || self.config.registers.mark_suspect(volume, reason)).await?)
     }
 }

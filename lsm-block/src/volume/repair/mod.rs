@@ -192,7 +192,7 @@ impl ShardRepair {
         }
         if self.queue.running.is_empty() && index.hole_count() > 0 {
             // Nodes are still offline or full, or a repair failed. The rate so far says nothing about the rest.
-            *cx.shared.repair_rate.lock().expect("rate lock") = RepairRate::default();
+            *cx.shared.jobs.repair_rate.lock().expect("rate lock") = RepairRate::default();
             if !std::mem::replace(&mut self.has_timer, true) {
                 cx.after(RETRY_AFTER, Event::RetryRepair);
             }
@@ -220,7 +220,7 @@ impl ShardRepair {
         if let (Ok(holes), Some(record)) = (remaining, record) {
             tracing::debug!(volume = %shared.id, number, missing = holes.0.len(), "repaired the missing shards of a segment");
             if has_progressed {
-                shared.repair_rate.lock().expect("rate lock").note(shared.env.now(), record.sealed.bytes);
+                shared.jobs.repair_rate.lock().expect("rate lock").note(shared.env.now(), record.sealed.bytes);
             }
             // Others may have been found missing meanwhile.
             let missing = record.holes.into_iter().filter(|hole| !requested.contains(hole) || holes.0.contains(hole));

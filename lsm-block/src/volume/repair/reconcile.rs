@@ -128,7 +128,7 @@ impl Reconciler {
 
     /// Deletes in the bucket get lost too. It is listed again only on request: nodes do not affect it, and each request costs money.
     pub fn list_bucket(&mut self, cx: &Context) {
-        self.has_listed_bucket &= !cx.shared.has_cold_garbage.swap(false, Ordering::Relaxed);
+        self.has_listed_bucket &= !cx.shared.jobs.has_cold_garbage.swap(false, Ordering::Relaxed);
         if cx.shared.store.cooling() != Cooling::Never && !std::mem::replace(&mut self.has_listed_bucket, true) {
             let names = cx.shared.store.list_cold(cx.shared.id);
             cx.push(async move { Event::Reconcile(ReconcileEvent::Bucket(names.await.unwrap_or_default())) });
@@ -367,7 +367,7 @@ impl Reconciler {
             self.has_leftovers |= self.has_missed(shared);
         }
         complete &= silent.is_empty();
-        *shared.asked.lock().expect("asked lock") = (self.epoch, silent);
+        *shared.jobs.asked.lock().expect("asked lock") = (self.epoch, silent);
         if complete {
             shared.checked_epoch.store(self.epoch.0, Ordering::Release);
         }

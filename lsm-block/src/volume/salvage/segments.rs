@@ -77,16 +77,8 @@ impl<'a> Reader<'a> {
         blocks: usize,
         check: Check,
     ) -> Result<Option<Buf>, VolumeError> {
-        let read = SegmentRead {
-            segment: stored.name,
-            segment_bytes: stored.bytes,
-            offset: position * BLOCK_BYTES,
-            length: blocks as u32 * BLOCK_BYTES as u32,
-            check,
-            wanted_by: WantedBy::Background,
-            may_be_cold: stored.may_be_cold,
-            is_cold: false,
-        };
+        let read = SegmentRead::new(stored.name, stored.bytes, position, blocks, check);
+        let read = SegmentRead { may_be_cold: stored.may_be_cold, ..read };
         self.unless_lost(|| self.decompressor.read(read.clone(), stored.is_compressed)).await
     }
 

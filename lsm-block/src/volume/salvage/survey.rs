@@ -255,21 +255,17 @@ impl Survey {
             inventory.entry(line.name).or_default().description = Some(*line);
             sealed.insert(line.name);
         }
-        let mut replicas: BTreeMap<SegmentName, Vec<replay::Source>> = BTreeMap::new();
-        for (device, member) in &members {
-            for replica in member.replicas.iter().filter(|replica| !sealed.contains(&replica.segment)) {
-                let (length, complete) = (replica.length, replica.complete);
-                let source = replay::Source { device: *device, set: member.set, length, complete };
-                replicas.entry(replica.segment).or_default().push(source);
-            }
-        }
-        for (name, sources) in replicas {
-            let (copies, mut scan) = (sources.len(), replay::Scan::new(config, name, sources));
+        let open = members.iter().flat_map(|(_, member)| &member.replicas).map(|replica| replica.segment);
+        for name in &open.collect::<BTreeSet<_>>() - &sealed {
+            let mut scan = replay::Scan::new(config, name, &members);
             let is_intact = loop {
                 match scan.next().await {
                     Ok(Some(record)) => self.add_record(reader, record, &sealed).await?,
                     Ok(None) => {
-                        break scan.tail().await.is_ok_and(|tail| !tail.was_flushed && tail.damaged.len() < copies);
+                        break scan
+                            .tail()
+                            .await
+                            .is_ok_and(|tail| !tail.was_flushed && tail.damaged.len() < scan.copies());
                     }
                     Err(_) => break false,
                 }

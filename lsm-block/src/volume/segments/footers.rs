@@ -91,9 +91,13 @@ fn leave_unused(footer: &mut Footer, end: u32) {
     }
 }
 
-/// The newest version of each block of a journal segment, in the order of their addresses.
-pub fn newest_by_address(footer: &Footer) -> Vec<BlockRef> {
-    let mut blocks: Vec<BlockRef> = changes_of(footer).into_iter().filter_map(BlockRef::of).collect();
+/// The blocks of a segment, in the order of their positions.
+pub fn blocks_of(footer: &Footer) -> Vec<BlockRef> {
+    changes_of(footer).into_iter().filter_map(BlockRef::of).collect()
+}
+
+/// The newest version of each block, or the later one of equal versions, in the order of their addresses.
+pub fn newest_by_address(mut blocks: Vec<BlockRef>) -> Vec<BlockRef> {
     blocks.sort_unstable_by_key(|block| (block.lba, std::cmp::Reverse((block.version, block.place.position))));
     blocks.dedup_by_key(|block| block.lba);
     blocks

@@ -1,15 +1,13 @@
 //! The readers' view of segments that are not sealed yet.
 
 use crate::index::Place;
-use crate::segment::Band;
 use crate::segment::tags::{BlockTag, Tags};
+use crate::segment::{BLOCK, Band};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use xsan_env::{Buf, Moment};
-use xsan_types::{BLOCK_BYTES, SegmentName};
-
-const BLOCK: usize = BLOCK_BYTES as usize;
+use xsan_types::SegmentName;
 
 /// One record of an open segment in memory.
 #[derive(Clone)]

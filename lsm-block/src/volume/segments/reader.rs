@@ -4,7 +4,7 @@
 //! read they look the segment up in the owner's registered checkpoint.
 
 use super::compression::Decompressor;
-use super::footers::{BlockRef, Tier, changes_of, read_footer};
+use super::footers::{BlockRef, Tier, blocks_of, read_footer};
 use super::tag_pages::TagPages;
 use crate::error::VolumeError;
 use crate::index::{Index, MapRef, PageKey, Place, SegmentLocation};
@@ -22,7 +22,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
-use xsan_types::{BLOCK_BYTES, CheckpointRef, Crc32c, ErrorKind, RegisterError, SegmentName, VolumeId, VolumeState};
+use xsan_types::{
+    BLOCK_BYTES, CheckpointRef, Crc32c, ErrorKind, RegisterError, SealedSegment, SegmentName, VolumeId, VolumeState,
+};
 
 /// How long one attempt waits for the register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -126,19 +128,9 @@ impl SegmentReader {
     }
 
     fn new(config: &VolumeConfig, owned: Option<VolumeId>, losses: Losses) -> Self {
-        let (lists, requests, refreshed) = Default::default();
+        let (lists, confirmed, requests, refreshed) = Default::default();
         let (decompressor, tag_pages) = (Decompressor::new(config), TagPages::new(&config.cache));
-        Self {
-            config: config.clone(),
-            decompressor,
-            tag_pages,
-            owned,
-            losses,
-            lists,
-            confirmed: None,
-            requests,
-            refreshed,
-        }
+        Self { config: config.clone(), decompressor, tag_pages, owned, losses, lists, confirmed, requests, refreshed }
     }
 
     /// Begins to read verified blocks. `NotFound` also means that they were dropped from a pack as unneeded.
@@ -236,16 +228,9 @@ impl SegmentReader {
         if !Self::is_plain(&location) {
             return Box::pin(std::future::ready(None));
         }
-        let read = self.config.store.read(SegmentRead {
-            segment: location.stored.name,
-            segment_bytes: location.stored.bytes,
-            offset: u64::from(positions.start) * BLOCK_BYTES,
-            length: positions.len() as u32 * BLOCK_BYTES as u32,
-            check: Check::Unverified,
-            wanted_by,
-            may_be_cold: false,
-            is_cold: false,
-        });
+        let SealedSegment { name, bytes, .. } = location.stored;
+        let read = SegmentRead::new(name, bytes, positions.start.into(), positions.len(), Check::Unverified);
+        let read = self.config.store.read(SegmentRead { wanted_by, ..read });
         Box::pin(async move { read.await.ok() })
     }
 
@@ -341,7 +326,7 @@ impl SegmentReader {
             None => {
                 let tier = if location.is_cold { Tier::Cold } else { Tier::Either };
                 let (footer, _) = read_footer(&self.decompressor, &location.stored, tier, WantedBy::Engine).await?;
-                let blocks = changes_of(&footer).into_iter().filter_map(BlockRef::of).collect();
+                let blocks = blocks_of(&footer);
                 Arc::new(Description {
                     name: footer.segment,
                     crcs: footer.crcs.into(),

@@ -77,10 +77,7 @@ impl Snapshot {
 
     async fn read_blocks(&self, range: BlockRange) -> Result<(Vec<Found>, Fetched), VolumeError> {
         let mut found = Vec::with_capacity(range.count as usize);
-        if !self.index.try_lookup(range, &mut found) {
-            found.clear();
-            self.index.lookup(range, &mut found).await?;
-        }
+        self.index.lookup(range, &mut found).await?;
         // Its index lists whatever it refers to.
         let tags = TagPlan::new(&self.cipher, &self.index, &BTreeMap::new(), &found, WantedBy::Guest);
         let (runs, tags) = plan(&self.index, &BTreeMap::new(), &found).zip(tags).ok_or(crate::StoreError::NotFound)?;

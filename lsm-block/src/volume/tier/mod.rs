@@ -112,7 +112,7 @@ impl Tiering {
             _ if self.is_uploading || !self.uploaded.is_empty() => shared.index.stored_bytes(),
             _ => 0,
         };
-        shared.tiering_bytes.store(bytes, Ordering::Relaxed);
+        shared.jobs.tiering_bytes.store(bytes, Ordering::Relaxed);
     }
 
     fn upload_oldest(&mut self, cx: &Context, checkpoints: &mut Checkpointer, age: Duration) {
@@ -158,7 +158,7 @@ pub(super) fn watch_policy(cx: &Context) {
 }
 
 fn keeps_warm(shared: &Shared) -> bool {
-    shared.keeps_warm.load(Ordering::Relaxed)
+    shared.settings.keeps_warm.load(Ordering::Relaxed)
 }
 
 fn wall_seconds(shared: &Shared) -> u64 {

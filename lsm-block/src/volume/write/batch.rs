@@ -6,6 +6,7 @@ use super::edges::{Base, Edge};
 use super::extents::{Content, Extent, Extents, INLINE_BLOCKS_MAX, ROWS_BLOCKS_MAX};
 use super::lifetime::Stream;
 use crate::error::VolumeError;
+use crate::segment::BLOCK;
 use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::compressed::shrinks;
 use crate::volume::context::Context;
@@ -15,7 +16,6 @@ use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, Lba};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// A write of fewer blocks than a unit goes to a row segment only if it was gathered with others.
 pub(super) const LARGE_BLOCKS: usize = UNIT_BLOCKS as usize;
 /// One block in so many of a large write is tried, to see whether it shrinks.

@@ -6,6 +6,7 @@ use super::batch::Queued;
 use super::lifetime::Stream;
 use super::{WriteEvent, Writer};
 use crate::encryption::Encryptor;
+use crate::segment::BLOCK;
 use crate::segment::tags::BlockTag;
 use crate::volume::context::Event;
 use crate::volume::request::Operation;
@@ -14,7 +15,6 @@ use xsan_env::workers::LARGE_REQUEST_BYTES;
 use xsan_env::{Buf, BufPool};
 use xsan_types::{BLOCK_BYTES, BlockRange, Lba, UNIT_BYTES};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// Larger buffers are not pooled.
 const PIECE_BLOCKS: usize = 256;
 /// Only so much of the backlog is encrypted in advance, which is two batches. The copies are not charged to any budget.

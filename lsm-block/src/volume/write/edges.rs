@@ -6,6 +6,7 @@ use super::extents::{Content, Extents};
 use super::{WriteEvent, Writer};
 use crate::error::VolumeError;
 use crate::index::{Change, Found, Place};
+use crate::segment::BLOCK;
 use crate::volume::context::Event;
 use crate::volume::read::read_block;
 use crate::volume::request::Request;
@@ -15,8 +16,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, BlockRange, Lba, Version};
-
-const BLOCK: usize = BLOCK_BYTES as usize;
 
 /// What a block held when it was read from the store. `version` is `None` for a hole or an unfetched block.
 pub struct Base {

@@ -1,13 +1,12 @@
 //! The extents of a batch: block-aligned pieces of requests, and the limits on their number and size.
 
 use super::ciphertext::Ciphertext;
-use crate::segment::{Entry, EntryKind};
+use crate::segment::{BLOCK, Entry, EntryKind};
 use crate::volume::request::Done;
 use std::sync::Arc;
 use xsan_env::Buf;
-use xsan_types::{BLOCK_BYTES, BlockRange, Lba, Sequence};
+use xsan_types::{BlockRange, Lba, Sequence};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// Inline blocks of one record: with its header it fits a 1 MiB chunk.
 pub(super) const INLINE_BLOCKS_MAX: usize = 240;
 /// Blocks of one rows record.

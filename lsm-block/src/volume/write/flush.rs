@@ -112,7 +112,6 @@ impl Writer {
         if flushed {
             return self.end_flush_round();
         }
-        count(&self.shared.counters.flush_rounds, 1);
         let members = self.set.members.iter().map(|member| FlushRequest {
             device: member.at.device,
             incarnation: member.at.incarnation,

@@ -114,7 +114,7 @@ impl Writer {
     /// Whether bands are used even if the journal is faster. In a nearly full pool, they can be separated by lifetime.
     fn needs_bands(&self) -> bool {
         self.is_medium_writeback()
-            || self.commits.is_writing_back() && self.shared.is_nearly_full.load(Ordering::Relaxed)
+            || self.commits.is_writing_back() && self.shared.jobs.is_nearly_full.load(Ordering::Relaxed)
     }
 
     /// Whether the next write fills a band by itself, and no commit is likely to wait for it.

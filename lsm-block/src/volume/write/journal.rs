@@ -13,7 +13,7 @@ use xsan_env::{Buf, BufMut, Moment};
 use xsan_types::{Appended, BLOCK_BYTES, Crc32c, SealedSegment, SegmentName};
 
 /// A segment is small while it has fewer blocks and records than this.
-const SMALL_BLOCKS: u32 = 16;
+const SMALL_BLOCKS: usize = 16;
 
 /// How far a segment is on its way from open to sealed (P6).
 pub(super) enum Stage {
@@ -49,9 +49,8 @@ pub(super) struct Segment {
     pub acknowledged: u64,
     /// Bytes covered by a flush of every member. They may not all be acknowledged yet.
     pub flushed: u64,
-    /// Dense blocks.
-    pub blocks: u32,
     pub entries: Vec<FooterEntry>,
+    /// Those of its inline blocks.
     pub crcs: Vec<Crc32c>,
     pub records: Vec<RecordMemory>,
     pub held: MemoryCharge,
@@ -72,7 +71,7 @@ pub(super) struct Segment {
 impl Segment {
     /// Whether it is too small to be worth a seal or a chunk of memory.
     pub(super) fn is_small(&self) -> bool {
-        self.blocks < SMALL_BLOCKS && self.records.len() < SMALL_BLOCKS as usize
+        self.crcs.len().max(self.records.len()) < SMALL_BLOCKS
     }
 
     pub(super) fn new(name: SegmentName, members: usize, held: MemoryCharge) -> Self {
@@ -81,7 +80,6 @@ impl Segment {
             end: 0,
             acknowledged: 0,
             flushed: 0,
-            blocks: 0,
             entries: Vec::new(),
             crcs: Vec::new(),
             records: Vec::new(),

@@ -47,8 +47,8 @@ impl Writer {
 
     /// Whether cleaning is expensive, and the volume has the space and the memory for another open segment.
     fn separates_lifetimes(&self) -> bool {
-        (self.shared.is_nearly_full.load(Ordering::Relaxed)
-            || self.shared.always_separates_lifetimes.load(Ordering::Relaxed))
+        (self.shared.jobs.is_nearly_full.load(Ordering::Relaxed)
+            || self.shared.settings.always_separates_lifetimes.load(Ordering::Relaxed))
             && self.allowance_bytes() / 2 >= self.shared.tuning.segment_bytes
             && !self.shared.memory.is_short()
     }

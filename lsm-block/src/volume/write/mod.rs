@@ -503,5 +503,3 @@ impl Writer {
         requests.chain(in_flight).chain(self.flushing.take_waiters()).chain(self.space.take_waiters()).collect()
     }
 }
-
-const _: () = assert!(BLOCK_BYTES.is_power_of_two());

@@ -12,7 +12,7 @@ use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::footer::footer_bytes;
 use crate::segment::record::header_bytes;
 use crate::segment::tags::Tags;
-use crate::segment::{Band, Durability, Entry, FlushMark, RecordHeader, RowsRef};
+use crate::segment::{BLOCK, Band, Durability, Entry, FlushMark, RecordHeader, RowsRef};
 use crate::volume::context::Event;
 use crate::volume::request::Done;
 use crate::volume::segments::footers::footer_entries;
@@ -24,7 +24,6 @@ use std::sync::atomic::Ordering;
 use xsan_env::{Buf, BufMut, BufPool};
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version, crc32c};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// Memory of an open segment grows in chunks of this size.
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -139,8 +138,7 @@ impl Writer {
 
     /// The journal segment for a record about the row segment `rows`. It is not sealed before that one.
     fn segment_for_rows(&mut self, rows: u64, entries: usize) -> u64 {
-        self.ensure_open(entries, 0);
-        let number = self.current.expect("a segment is open");
+        let number = self.ensure_open(entries, 0);
         let segment = self.segments.get_mut(&number).expect("current segment");
         if !segment.rows.contains(&rows) {
             segment.rows.push(rows);
@@ -170,9 +168,8 @@ impl Writer {
     fn send_inline_record(&mut self, extents: &[Extent], flush: bool) {
         let blocks: usize =
             extents.iter().filter(|p| matches!(p.content, Content::Blocks(_))).map(|p| p.count as usize).sum();
-        self.ensure_open(extents.len(), blocks);
-        let segment = self.current_segment();
-        let (number, first_block) = (segment.name.number, segment.blocks);
+        let number = self.ensure_open(extents.len(), blocks);
+        let first_block = self.segments[&number].crcs.len() as u32;
         let encryptor = self.shared.cipher.encryptor(blocks as u16);
         let header = header_bytes(extents.len(), blocks, false, encryptor.is_some(), self.sector);
         let mut memory = self.record_memory(number, header + blocks * BLOCK);
@@ -208,7 +205,8 @@ impl Writer {
     /// Returns its end.
     fn append_record(&mut self, number: u64, mut header: RecordHeader, mut memory: BufMut, flush: bool) -> u64 {
         let segment = self.segments.get_mut(&number).expect("a batch's segment is unsealed");
-        let (name, offset, first_block, is_inline) = (segment.name, segment.end, segment.blocks, header.rows.is_none());
+        let (name, offset, first_block, is_inline) =
+            (segment.name, segment.end, segment.crcs.len() as u32, header.rows.is_none());
         (header.segment, header.offset, header.first_block) = (name, offset, first_block);
         (header.durability.follows_rows, header.durability.flushed_bytes) = (!is_inline, segment.flushed as u32);
         header.encode(&mut memory);
@@ -218,7 +216,6 @@ impl Writer {
         segment.end += bytes.len() as u64;
         segment.held.add(bytes.len());
         if is_inline {
-            segment.blocks += header.crcs.len() as u32;
             segment.entries.extend(footer_entries(&header.entries, self.shared.generation));
             segment.crcs.extend_from_slice(&header.crcs);
         }
@@ -292,11 +289,11 @@ impl Writer {
         }
     }
 
-    /// Makes sure a segment is open that has space for a record of so many entries and blocks.
-    fn ensure_open(&mut self, entries: usize, blocks: usize) {
+    /// The number of an open segment that has space for a record of so many entries and blocks.
+    fn ensure_open(&mut self, entries: usize, blocks: usize) -> u64 {
         if let Some(number) = self.current {
             let segment = &self.segments[&number];
-            let dense = (segment.blocks as usize + blocks) * BLOCK;
+            let dense = (segment.crcs.len() + blocks) * BLOCK;
             let footer = footer_bytes(segment.entries.len() + entries, segment.crcs.len() + blocks);
             // Records that only point to rows fill no block: bound the journal's own length too.
             let long = segment.end + (entries as u64 + 1) * 512 > 2 * self.shared.tuning.segment_bytes;
@@ -307,21 +304,18 @@ impl Writer {
                 self.rotate();
             }
         }
-        if self.current.is_none() {
-            let sectors = self.set.members.iter().filter_map(|member| self.shared.store.sector(member.at.device));
-            if sectors.max() > Some(self.sector) {
-                self.sector = BLOCK as u32;
-            }
-            let name = self.shared.new_name();
-            let segment = Segment::new(name, self.set.members.len(), MemoryCharge::new(&self.shared.memory));
-            self.segments.insert(name.number, segment);
-            self.shared.open.insert(name.number, OpenSegment::Journal { records: Vec::new(), tags: Tags::default() });
-            self.current = Some(name.number);
+        if let Some(number) = self.current {
+            return number;
         }
-    }
-
-    fn current_segment(&self) -> &Segment {
-        &self.segments[&self.current.expect("a segment is open")]
+        let sectors = self.set.members.iter().filter_map(|member| self.shared.store.sector(member.at.device));
+        if sectors.max() > Some(self.sector) {
+            self.sector = BLOCK as u32;
+        }
+        let name = self.shared.new_name();
+        let segment = Segment::new(name, self.set.members.len(), MemoryCharge::new(&self.shared.memory));
+        self.segments.insert(name.number, segment);
+        self.shared.open.insert(name.number, OpenSegment::Journal { records: Vec::new(), tags: Tags::default() });
+        *self.current.insert(name.number)
     }
 
     /// One copy of a band's blocks: a guest's buffers may be extents of much larger ones.

@@ -47,8 +47,7 @@ impl Writer {
     pub(super) fn flush_for_memory(&mut self) {
         let holds_much = |rows: &RowSegment| rows.held.bytes() as u64 >= SMALL_SEGMENT_BYTES && rows.wants_flush();
         if self.open_row_segments().any(holds_much) && self.flushing.is_idle() && !self.shared.memory.is_plenty() {
-            let (done, _) = Done::new(self.shared.env.now());
-            self.await_flush(done);
+            self.flush_in_background();
         }
     }
 

@@ -5,12 +5,14 @@ use super::{WriteEvent, Writer};
 use crate::index::mask_of;
 use crate::segment::compressed::Saving;
 use crate::segment::tags::{Protection, Tags};
-use crate::segment::{Band, EntryKind, Footer};
+use crate::segment::{BLOCK, Band, EntryKind, Footer};
 use crate::store::{GroupLoss, Holes, RowWriter, StoreError};
 use crate::volume::context::Event;
 use crate::volume::repair::lost_rows::{OpenRows, list_as_lost};
 use crate::volume::segments::compression::compress;
-use crate::volume::segments::footers::{BlockRef, describe_moved, describe_rows, encode_footer, newest_by_address};
+use crate::volume::segments::footers::{
+    BlockRef, blocks_of, describe_moved, describe_rows, encode_footer, newest_by_address,
+};
 use crate::volume::segments::memory::MemoryCharge;
 use crate::volume::segments::open::OpenSegment;
 use crate::volume::shared::{Shared, count};
@@ -22,7 +24,6 @@ use std::time::Duration;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, SealedSegment, SegmentName, SetId};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// How long to wait for nodes to come back before a seal is tried again, if no change is reported; doubles with every try.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(16);
@@ -170,7 +171,7 @@ fn seal_ended(number: u64, written: Option<Written>) -> Event {
 /// Blocks are sorted by address, so that neighbours are read together. A block that was written again in the same segment is left
 /// out: whoever has the segment has the newer one. `None`: the owner has stopped.
 async fn seal_journal(shared: Arc<Shared>, journal: Footer, memory: OpenSegment) -> Option<Written> {
-    let blocks = newest_by_address(&journal);
+    let blocks = newest_by_address(blocks_of(&journal));
     count(&shared.counters.replaced_blocks, (journal.crcs.len() - blocks.len()) as u64);
     let tags = memory.tags().select(blocks.iter().map(|block| block.place.position));
     let (mut footer, mut changes) = describe_moved(journal.segment, &blocks, tags);
@@ -217,7 +218,7 @@ async fn until_done<T, F: Future<Output = Result<T, StoreError>>>(
             Err(error) => error,
         };
         // No checkpoint ends before this seal, so nothing is freed.
-        shared.is_stuck.fetch_or(error == StoreError::NoSpace, Ordering::Relaxed);
+        shared.jobs.is_stuck.fetch_or(error == StoreError::NoSpace, Ordering::Relaxed);
         if shared.should_log_stalled_seal() {
             match error {
                 StoreError::Corrupt { .. } => {

@@ -533,7 +533,7 @@ async fn host_returns(shared: Arc<Shared>, avoided: Vec<DeviceId>, tried: Vec<De
     let store = &shared.store;
     let is_good = |planned: &Vec<DeviceId>| !planned.iter().any(|device| store.is_avoided(*device));
     let current = store.plan_set(shared.id, &avoided).or_else(|_| store.plan_set(shared.id, &[]));
-    let current = current.ok().filter(|planned| store.has_witness() && !is_good(planned));
+    let current = current.ok().filter(|planned| !store.witness_devices().is_empty() && !is_good(planned));
     let Some(current) = current else { return std::future::pending().await };
     loop {
         shared.env.sleep(GROW_MAX).await;
