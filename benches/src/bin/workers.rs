@@ -16,7 +16,7 @@ use xsan_benches::cpu_seconds;
 use xsan_env::workers::{self, Work};
 use xsan_env::{Buf, BufMut, BufPool, Disk, Env, Geometry, IoFuture};
 use xsan_node::{DeviceHandle, DeviceIdentity, MemoryIndex, Node, NodeConfig};
-use xsan_pool::{DeviceView, Pool, PoolConfig, PoolView};
+use xsan_pool::{DeviceView, HomeStore, Pool, PoolConfig, PoolView, Pools};
 use xsan_types::{BLOCK_BYTES, ClusterId, DeviceId, Epoch, NodeId, PoolId, VolumeId};
 
 const NODES: u32 = 6;
@@ -141,10 +141,12 @@ async fn main() {
     let env = workers::start(count as usize).expect("workers");
     let buffers = BufPool::for_workers(&env, 96 << 20, 64 << 20);
     let registers = Arc::new(MemoryRegisters::new());
+    let pool = pool(&env, &buffers).await;
+    let store = || Arc::new(HomeStore::new(Pools::default(), Arc::clone(&pool), Epoch(1)));
     let shared = VolumeConfig {
         id: VolumeId(0),
         env: env.clone(),
-        store: pool(&env, &buffers).await,
+        store: store(),
         buffers,
         registers: Arc::<MemoryRegisters>::clone(&registers),
         cache: Arc::default(),
@@ -163,7 +165,10 @@ async fn main() {
     let start_load = |number| {
         let (id, worker) = (VolumeId(number), env.assign(Work::Volume));
         registers.create(id, VOLUME_BLOCKS * BLOCK_BYTES);
-        worker.run("load", load(VolumeConfig { id, env: worker.clone(), ..shared.clone() }, start..start + duration))
+        worker.run(
+            "load",
+            load(VolumeConfig { id, env: worker.clone(), store: store(), ..shared.clone() }, start..start + duration),
+        )
     };
     let loads: Vec<_> = (1..=volumes).map(start_load).collect();
     tokio::time::sleep_until(start.into()).await;

@@ -33,7 +33,7 @@ impl Backlog {
 /// Waits until every online device of a group takes one more shard. Returns a guard for each position, which counts its shard.
 /// The writes to a device end when it goes offline, so that also ends the wait.
 pub(crate) async fn admit(shared: &Shared, pg: PgId, shard_bytes: u64) -> Vec<Option<impl Sized>> {
-    let (backlog, limit) = (&shared.backlog, (shared.config.encode_bytes_max / DEVICE_DIVISOR).max(1));
+    let (backlog, limit) = (&shared.backlog, (shared.config.limits.bytes / DEVICE_DIVISOR).max(1));
     loop {
         let (shrunk, view) = (backlog.shrunk.notified(), shared.view());
         let positions = 0..shared.scheme().width();

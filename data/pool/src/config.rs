@@ -55,11 +55,7 @@ pub struct PoolConfig {
     pub name: String,
     /// Its redundancy.
     pub scheme: Scheme,
-    /// No read is hedged before this time, however quick the devices are.
-    pub hedge_floor: Duration,
-    /// Memory that seals may use at once, in bytes; more of them wait their turn, first come first served.
-    pub encode_bytes_max: u64,
-    /// What the host can spend on background work.
+    /// What the host can spend on seals and on background work.
     pub limits: WorkLimits,
     /// How long a shard write waits for a newer map after a node said that it has one.
     pub map_wait: Duration,
@@ -72,14 +68,12 @@ pub struct PoolConfig {
 }
 
 impl PoolConfig {
-    /// The defaults: hedges after 5 ms at the earliest, 128 MiB for seals.
+    /// With the limits of the smallest host.
     pub fn new(id: PoolId, name: impl Into<String>, scheme: Scheme) -> Self {
         Self {
             id,
             name: name.into(),
             scheme,
-            hedge_floor: Duration::from_millis(5),
-            encode_bytes_max: WorkLimits::default().bytes,
             limits: WorkLimits::default(),
             map_wait: Duration::from_secs(2),
             registry: Registry::new(),
@@ -91,6 +85,6 @@ impl PoolConfig {
     /// For a host with these limits.
     #[must_use]
     pub fn with_limits(self, limits: WorkLimits) -> Self {
-        Self { limits, encode_bytes_max: limits.bytes, ..self }
+        Self { limits, ..self }
     }
 }

@@ -4,10 +4,10 @@
 //! checksums belong to other blocks): the result is, and if it is wrong, other sets of k are tried until it is right
 //! (R6). Bounds: sources of one range at a time, [`SETS_MAX`] sets.
 
-use crate::read::{BLOCK, Reading, ShardRead, Unit, UnitCheck, read_unit};
+use crate::read::{BLOCK, Reading, ShardRead, Unit, read_unit};
 use crate::{repair, suspects};
 use futures::stream::{FuturesUnordered, StreamExt};
-use lsm_block::store::{SegmentRead, StoreError};
+use lsm_block::store::{Check, SegmentRead, StoreError};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
@@ -225,7 +225,7 @@ pub(crate) async fn rebuild(reading: &Reading, unit: &Unit, own: Own, have: &[Co
     let (mut solved, open): (Vec<Solved>, Vec<Solved>) = items
         .iter()
         .map(|&item| Solved { item, set })
-        .partition(|solved| item_holds(unit, &range, solved.item, &result));
+        .partition(|solved| unit.item_holds(solved.item, &result, range.start));
     if !open.is_empty() {
         let open = open.into_iter().map(|open| open.item).collect();
         if !try_sets(&mut sources, unit, &range, open, &mut result, &mut solved).await? {
@@ -257,15 +257,15 @@ fn around_bad_sectors<'a>(
             let bytes = match own {
                 Own::Unreadable => read_unit(reading, &part, have).await?,
                 Own::Wrong(bytes) | Own::Doubtful(bytes) => match bytes.slice(range.clone()) {
-                    bytes if part.check.items() == 0 => rebuild(reading, &part, Own::Doubtful(bytes), have).await?,
-                    bytes if part.check.holds(&bytes) => bytes,
+                    bytes if part.crcs().is_empty() => rebuild(reading, &part, Own::Doubtful(bytes), have).await?,
+                    bytes if part.holds(&bytes) => bytes,
                     bytes => rebuild(reading, &part, Own::Wrong(bytes), have).await?,
                 },
                 Own::Missing | Own::Away | Own::Pending => rebuild(reading, &part, own.clone(), have).await?,
             };
             joined[range].copy_from_slice(&bytes);
         }
-        if unit.check.holds(&joined) { Ok(joined.freeze()) } else { Err(sources.error(own)) }
+        if unit.holds(&joined) { Ok(joined.freeze()) } else { Err(sources.error(own)) }
     })
 }
 
@@ -277,20 +277,13 @@ struct Solved {
 
 /// The checksums to fulfil, and the bytes of the unit that takes: only what is wrong when the rest is there.
 fn wanted(unit: &Unit, own: &Own) -> (Vec<usize>, Range<usize>) {
-    let all: Vec<usize> = (0..unit.check.items()).collect();
-    let (Own::Wrong(bytes), UnitCheck::Blocks(_)) = (own, &unit.check) else { return (all, 0..unit.bytes) };
-    let wrong = unit.check.wrong_items(bytes);
+    let all: Vec<usize> = (0..unit.crcs().len()).collect();
+    let (Own::Wrong(bytes), Check::Blocks(_)) = (own, &unit.check) else { return (all, 0..unit.bytes) };
+    let wrong = all.iter().copied().filter(|item| !unit.item_holds(*item, bytes, 0)).collect::<Vec<_>>();
     match (wrong.first(), wrong.last()) {
         (Some(&first), Some(&last)) => (wrong, first * BLOCK..(last + 1) * BLOCK),
         _ => (all, 0..unit.bytes),
     }
-}
-
-/// Whether a checksum of the unit holds in `result`, which are its bytes `range`.
-fn item_holds(unit: &Unit, range: &Range<usize>, item: usize, result: &[u8]) -> bool {
-    let covered = unit.check.range(item);
-    let inside = covered.start - range.start..covered.end - range.start;
-    result.get(inside).is_some_and(|bytes| unit.check.item_holds(item, bytes))
 }
 
 /// The first `k` sources gave something wrong: asks everybody else and tries every set of k, checksum by checksum. Returns
@@ -310,11 +303,11 @@ async fn try_sets(
         set = next;
         let mut still_open = Vec::new();
         for item in open {
-            let covered = unit.check.range(item);
+            let covered = unit.range(item);
             // Checksums need not end on a block, shards do.
             let inside = covered.start - range.start..(covered.end - range.start).next_multiple_of(BLOCK);
             sources.compute(set, unit.index, inside.clone(), &mut result[inside])?;
-            if item_holds(unit, range, item, result) {
+            if unit.item_holds(item, result, range.start) {
                 solved.push(Solved { item, set });
             } else {
                 still_open.push(item);
@@ -338,7 +331,7 @@ fn repair_sources(
     solved: &[Solved],
 ) -> Result<(), StoreError> {
     for &Solved { item, set } in solved {
-        let proven = unit.check.proven(item);
+        let proven = unit.proven(item);
         let inside = proven.start - range.start..proven.end - range.start;
         let offset = sources.offset + inside.start as u64;
         let unused = sources.found.iter().enumerate().filter(|(at, _)| set >> at & 1 == 0);
@@ -361,7 +354,7 @@ fn merge(reading: &Reading, unit: &Unit, own: Own, range: Range<usize>, items: &
             merged.copy_from_slice(&bytes);
             // Between two wrong blocks `result` was not checked, and the own bytes are right.
             for &item in items {
-                let covered = unit.check.range(item);
+                let covered = unit.range(item);
                 merged[covered.clone()]
                     .copy_from_slice(&result[covered.start - range.start..covered.end - range.start]);
             }
@@ -370,8 +363,8 @@ fn merge(reading: &Reading, unit: &Unit, own: Own, range: Range<usize>, items: &
             merged
         }
         Own::Unreadable => {
-            for item in 0..unit.check.items() {
-                let proven = unit.check.proven(item);
+            for item in 0..unit.crcs().len() {
+                let proven = unit.proven(item);
                 let offset = unit.offset + proven.start as u64;
                 repair::differences(reading, unit.index, offset, None, &result.slice(proven));
             }

@@ -1,7 +1,5 @@
 //! Why a map was refused. Errors of calls are the store's own (`lsm_block::store::StoreError`).
 
-use xsan_types::ErrorKind;
-
 /// Why a map was refused; the pool goes on with the one it has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
@@ -18,11 +16,4 @@ pub enum PoolError {
         /// k + m, or n.
         expected: usize,
     },
-}
-
-impl PoolError {
-    /// What the caller can do.
-    pub fn kind(&self) -> ErrorKind {
-        ErrorKind::Invalid
-    }
 }

@@ -73,8 +73,13 @@ pub(crate) async fn fill(
             let view = shared.view();
             // The slots are held while the owner does the work instead, or a helper that refuses at once would attract all orders.
             let (_slots, helper) = choose(&shared, &view, segment, &holes).await.unzip();
-            let order =
-                Order { segment, segment_bytes: bytes, missing: holes.0.clone(), epoch: view.epoch, gives_way: false };
+            let order = Order {
+                segment,
+                segment_bytes: bytes,
+                missing: holes.0.clone(),
+                epoch: view.map.epoch,
+                gives_way: false,
+            };
             match send(helper.flatten(), order).await {
                 Some(left) => Ok(left),
                 None => fill_here().await,
@@ -162,11 +167,9 @@ pub(crate) async fn help(shared: Arc<Shared>, order: Order) -> Option<Filled> {
 
 /// What `work` answers, if the map is that of `epoch` from its beginning to its end. It is given up with the map.
 async fn under_map<T>(shared: &Shared, epoch: Epoch, work: impl Future<Output = T>) -> Option<T> {
-    let mut changes = shared.changes();
-    let is_current = || shared.view().epoch == epoch;
     tokio::select! {
-        biased;
-        () = async { while is_current() && changes.changed().await.is_ok() {} } => None,
-        done = work => is_current().then_some(done),
-    }
+            biased;
+            () = shared.until_map(|view| view.map.epoch != epoch) => None,
+    done = work => (shared.view().map.epoch == epoch).then_some(done),
+        }
 }

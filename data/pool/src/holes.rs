@@ -45,7 +45,7 @@ async fn ask_target(reading: &Reading, stripe: &Stripe, index: usize) -> Target 
     let (info, status) = join(link.node.shard_info(link.device, shard), shared.ask_for_room(link)).await;
     if let Some(ShardInfo { hash, .. }) = info.ok().filter(|info| !info.open && info.bytes == stripe.shard_bytes()) {
         // That shard may be unflushed, incomplete, or about to be freed under an older map. Its stand-ins are deleted next.
-        let held = link.node.hold_shard(HoldShard { device: link.device, shard, epoch: view.epoch, hash });
+        let held = link.node.hold_shard(HoldShard { device: link.device, shard, epoch: view.map.epoch, hash });
         match held.await {
             Ok(()) => return Target::Repaired,
             Err(NodeError::NotFound) => {}

@@ -226,9 +226,11 @@ impl SegmentStore for HomeStore {
         self.ledger.note_index_segment(number);
         let home = self.at_home();
         let view = home.shared().view();
-        let is_usable =
-            || view.has_journal_class && home.shared().env.now().0 >= self.index_avoided_until.load(Ordering::Relaxed);
-        let index_pool = view.index_pool.filter(|_| is_usable()).and_then(|id| self.pools.get(id));
+        let is_usable = || {
+            view.map.journal_class.is_some()
+                && home.shared().env.now().0 >= self.index_avoided_until.load(Ordering::Relaxed)
+        };
+        let index_pool = view.map.index_pool.filter(|_| is_usable()).and_then(|id| self.pools.get(id));
         // Checkpoints free space, so they must not depend on the journal class.
         index_pool.filter(|pool| pool.has_healthy_group()).unwrap_or(home).choose_pg(volume, number)
     }
@@ -289,7 +291,7 @@ impl SegmentStore for HomeStore {
     fn revisions(&self) -> Option<Arc<lsm_block::store::Revisions>> {
         // The pools get a new map one after the other, so only the oldest applies to all.
         let pools = self.pools.0.read();
-        let all = pools.values().map(|pool| pool.shared().view().revisions.clone());
+        let all = pools.values().map(|pool| pool.shared().view().map.revisions.clone());
         all.min_by_key(|revisions| revisions.as_ref().map(|it| it.number))?
     }
 

@@ -11,7 +11,7 @@
 //!   [`stand_ins`]: copies of shards whose positions are offline. - [`home`]: all pools, as one volume sees them. -
 //!   [`garbage`]: deletions that wait.
 //!
-//! Bounds: memory of seals by [`PoolConfig::encode_bytes_max`], of repairs by [`WorkLimits::bytes`]; reads and appends hold what their
+//! Bounds: memory of seals and of repairs by [`WorkLimits::bytes`]; reads and appends hold what their
 //! callers hold. Nothing is read on the write path: [`PoolStats::shard_reads`] proves it.
 #![forbid(unsafe_code)]
 

@@ -18,6 +18,8 @@ pub(crate) const SAMPLE_EVERY: u32 = 8;
 const SAMPLES_PER_TURN: u32 = 256;
 /// Quarter octaves of microseconds up to 2^30 us.
 const BUCKETS: usize = 128;
+/// No read is hedged before this time, however quick the devices are.
+pub(crate) const LATE_MIN: Duration = Duration::from_millis(5);
 /// A read is hedged after this time even if all devices are slower.
 const LATE_MAX: Duration = Duration::from_millis(500);
 /// Shard reads that take less count as equally fast.
@@ -210,15 +212,12 @@ impl Load {
     }
 }
 
-/// When a read counts as late: the median of the devices' 99th percentiles (a stalled device must not move it), at least
-/// `floor`.
-pub(crate) fn late_after(loads: impl Iterator<Item = u64>, floor: Duration) -> Duration {
+/// When a read counts as late: the median of the devices' 99th percentiles (a stalled device must not move it).
+pub(crate) fn late_after(loads: impl Iterator<Item = u64>) -> Duration {
     let mut known: Vec<u64> = loads.filter(|&us| us > 0).collect();
     known.sort_unstable();
-    match known.len() {
-        0 => floor,
-        count => Duration::from_micros(known[(count - 1) / 2]).clamp(floor, floor.max(LATE_MAX)),
-    }
+    let median = known.get(known.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+    Duration::from_micros(median).clamp(LATE_MIN, LATE_MAX)
 }
 
 /// Reads that pay for one hedge.
@@ -316,10 +315,9 @@ mod tests {
 
     #[test]
     fn one_stalled_device_does_not_make_the_others_patient() {
-        let floor = Duration::from_millis(5);
-        assert_eq!(late_after([0, 0].into_iter(), floor), floor);
-        assert_eq!(late_after([300, 400, 9_000_000].into_iter(), floor), floor);
-        assert_eq!(late_after([20_000, 30_000, 9_000_000].into_iter(), floor), Duration::from_millis(30));
-        assert_eq!(late_after([9_000_000].into_iter(), floor), LATE_MAX);
+        assert_eq!(late_after([0, 0].into_iter()), LATE_MIN);
+        assert_eq!(late_after([300, 400, 9_000_000].into_iter()), LATE_MIN);
+        assert_eq!(late_after([20_000, 30_000, 9_000_000].into_iter()), Duration::from_millis(30));
+        assert_eq!(late_after([9_000_000].into_iter()), LATE_MAX);
     }
 }

@@ -8,7 +8,7 @@ use xsan_types::{DeviceId, PgId, Scheme};
 
 /// Positions none of whose places was given up.
 fn kept(view: &View, scheme: Scheme, pg: PgId) -> impl Iterator<Item = usize> {
-    (0..scheme.width()).filter(move |index| !view.given_up.contains(&(view.row(pg), *index)))
+    (0..scheme.width()).filter(move |index| !view.map.given_up.contains(&(view.row(pg), *index)))
 }
 
 /// Whether rows may be opened in a group. A disk that was given up before they were written must not count against them.

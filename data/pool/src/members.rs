@@ -72,7 +72,8 @@ pub(crate) fn close(
 ) -> StoreResult<Vec<ClosedMember>> {
     let Some(link) = view.link(device) else {
         // Any other unknown device may be newer than this map.
-        let error = if view.lost.contains(&device) { StoreError::NotFound } else { StoreError::Unavailable { device } };
+        let error =
+            if view.map.lost.contains(&device) { StoreError::NotFound } else { StoreError::Unavailable { device } };
         return Box::pin(std::future::ready(Err(error)));
     };
     let answer = link.node.close(device, volume, generation);
@@ -142,13 +143,7 @@ fn notify_all(
 
 /// A node's answer, or `Unavailable` once the map has none of its devices up. One whose disk hangs takes calls, and answers none.
 async fn unless_down(shared: Arc<Shared>, node: Arc<dyn NodeApi>, answer: NodeResult<()>) -> Result<(), NodeError> {
-    let mut changes = shared.changes();
-    let down = async { while shared.view().is_up(&node) && changes.changed().await.is_ok() {} };
-    tokio::select! {
-        biased;
-        answer = answer => answer,
-        () = down => Err(NodeError::Unavailable),
-    }
+    shared.while_map(|view| view.is_up(&node), answer).await.unwrap_or(Err(NodeError::Unavailable))
 }
 
 pub(crate) fn delete(shared: &Arc<Shared>, segments: &[SegmentName]) -> StoreResult<()> {

@@ -67,7 +67,7 @@ fn within_zone_limits<'a>(
     view: &View,
     links: impl Iterator<Item = &'a Arc<Link>>,
 ) -> impl Iterator<Item = &'a Arc<Link>> {
-    let (mut counts, most) = (BTreeMap::new(), view.copies_per_zone);
+    let (mut counts, most) = (BTreeMap::new(), view.map.copies_per_zone);
     links.filter(move |link| {
         link.zone.is_none_or(|zone| *counts.entry(zone).and_modify(|it| *it += 1).or_insert(1) <= most)
     })

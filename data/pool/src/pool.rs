@@ -54,9 +54,9 @@ pub(crate) struct Shared {
     pub(crate) codec: Codec,
     pub(crate) bufs: BufPool,
     pub(crate) stats: Stats,
-    /// The resolved map, and the one it was made of (to see what a new one changes).
     view: RwLock<Arc<View>>,
-    map: Mutex<Arc<PoolView>>,
+    /// Held while the next view is made.
+    updating: Mutex<()>,
     /// See [`Pool::set_departing`].
     departing: RwLock<BTreeSet<DeviceId>>,
     /// Nanoseconds after which a read is late.
@@ -82,16 +82,15 @@ impl Pool {
     /// The map does not fit the scheme.
     pub fn new(env: Env, config: PoolConfig, map: Arc<PoolView>, bufs: BufPool) -> Result<Self, PoolError> {
         let view = View::resolve(config.id, config.scheme.width(), &map, &config.loads)?;
-        let permits = (config.encode_bytes_max / BUDGET_UNIT).clamp(1, u64::from(u32::MAX)) as usize;
-        let late_after = u64::try_from(config.hedge_floor.as_nanos()).unwrap_or(u64::MAX);
+        let permits = (config.limits.bytes / BUDGET_UNIT).clamp(1, u64::from(u32::MAX)) as usize;
         Ok(Self {
             shared: Arc::new(Shared {
                 codec: Codec::new(config.scheme),
                 stats: Stats::new(&config.registry, &config.name),
                 view: RwLock::new(Arc::new(view)),
-                map: Mutex::new(map),
+                updating: Mutex::default(),
                 departing: RwLock::default(),
-                late_after: AtomicU64::new(late_after),
+                late_after: AtomicU64::new(load::LATE_MIN.as_nanos() as u64),
                 hedges: HedgeBudget::new(),
                 encode_budget: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
                 backlog: Backlog::default(),
@@ -133,7 +132,8 @@ impl Pool {
     /// The map does not fit the scheme; the pool keeps the one it has.
     pub fn set_view(&self, map: Arc<PoolView>) -> Result<(), PoolError> {
         let shared = &self.shared;
-        let mut current = shared.map.lock();
+        let _alone = shared.updating.lock();
+        let current = Arc::clone(&shared.view().map);
         if map.epoch < current.epoch {
             return Ok(());
         }
@@ -142,7 +142,6 @@ impl Pool {
         // Another process may have met them first.
         let full = map.devices.iter().filter(|(_, device)| device.is_full).map(|(id, _)| *id);
         let newly_full: Vec<DeviceId> = full.filter(|id| shared.full.devices.lock().insert(*id)).collect();
-        *current = map;
         shared.judge_room(&view);
         // Appends use the reserve of a disk that is known to be full, so no refusal would move their journals.
         let can_move = newly_full.iter().any(|id| view.link(*id).is_some()) && !shared.full.is_everywhere();
@@ -203,11 +202,6 @@ impl Pool {
     /// What is wrong with the bucket.
     pub fn bucket_troubles(&self) -> Troubles {
         self.shared.cold.troubles.lock().clone()
-    }
-
-    /// The epoch of the map in use.
-    pub fn epoch(&self) -> Epoch {
-        self.shared.view().epoch
     }
 
     /// Its identity.
@@ -291,6 +285,21 @@ impl Shared {
         self.config.news.changes.subscribe()
     }
 
+    /// What `work` answers, or `None` as soon as the map fails the condition.
+    pub(crate) async fn while_map<T>(&self, holds: impl Fn(&View) -> bool, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+        biased;
+        done = work => Some(done),
+        () = self.until_map(|view| !holds(view)) => None,
+        }
+    }
+
+    /// Completes when the map meets the condition.
+    pub(crate) async fn until_map(&self, is_met: impl Fn(&View) -> bool) {
+        let mut changes = self.changes();
+        while !is_met(&self.view()) && changes.changed().await.is_ok() {}
+    }
+
     /// Owners look at their sets and holes again.
     pub(crate) fn report_changes(&self) {
         self.config.news.changes.send_modify(|count| *count += 1);
@@ -320,16 +329,13 @@ impl Shared {
     /// Takes one device's new percentile into account.
     pub(crate) fn refresh_late_after(&self) {
         let view = self.view();
-        let late = load::late_after(
-            view.links().iter().filter(|link| link.is_eligible).map(|link| link.load.p99_us()),
-            self.config.hedge_floor,
-        );
+        let late = load::late_after(view.links().iter().filter(|link| link.is_eligible).map(|link| link.load.p99_us()));
         self.late_after.store(u64::try_from(late.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
     /// Waits until `bytes` of encoding memory are free; one job that is larger than all of it runs alone.
     pub(crate) async fn encode_memory(&self, bytes: u64) -> tokio::sync::SemaphorePermit<'_> {
-        let most = (self.config.encode_bytes_max / BUDGET_UNIT).max(1);
+        let most = (self.config.limits.bytes / BUDGET_UNIT).max(1);
         let units = u32::try_from(bytes.div_ceil(BUDGET_UNIT).min(most)).unwrap_or(u32::MAX);
         self.encode_budget.acquire_many(units).await.expect("the budget is never closed")
     }
@@ -381,7 +387,7 @@ fn read_anywhere(shared: &Arc<Shared>, read: SegmentRead) -> StoreResult<Buf> {
 
 impl SegmentStore for Pool {
     fn home(&self) -> Home {
-        Home { pool: self.id(), change: 0, index_pool: self.shared.view().index_pool }
+        Home { pool: self.id(), change: 0, index_pool: self.shared.view().map.index_pool }
     }
 
     fn data_shards(&self, _: PgId) -> usize {
@@ -392,7 +398,7 @@ impl SegmentStore for Pool {
         let view = self.shared.view();
         // A flush would wait for the rows on the slow disks.
         view.best_up == self.shared.scheme().width()
-            && !view.has_journal_class
+            && view.map.journal_class.is_none()
             // When a host stops, a flush would wait until the open rows have crossed the link to the witness.
             && (view.witness.is_none() || self.shared.departing.read().is_empty())
     }
@@ -650,7 +656,7 @@ impl SegmentStore for Pool {
     }
 
     fn map_epoch(&self) -> Epoch {
-        self.shared.view().epoch
+        self.shared.view().map.epoch
     }
 
     fn is_backfilled_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool {

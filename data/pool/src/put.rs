@@ -3,11 +3,10 @@
 use crate::encode::Encoded;
 use crate::pool::Shared;
 use crate::room::insist;
-use crate::view::Link;
+use crate::view::View;
 use std::sync::Arc;
-use tokio::sync::watch;
 use xsan_types::{SegmentName, ShardId, ShardIndex};
-use xsan_wire::node::{NodeError, NodeResult, Priority, PutShard, Room};
+use xsan_wire::node::{NodeError, Priority, PutShard, Room};
 
 /// Why a position stays a hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,17 +42,17 @@ pub(crate) async fn put(
     shard: Encoded,
     claim: Claim,
 ) -> Result<(), PutFailure> {
-    let mut changes = shared.changes();
+    let changes = shared.changes();
     let bytes: u64 = shard.data.iter().map(|piece| piece.len() as u64).sum();
     let mut failure = PutFailure::Away;
     for _ in 0..2 {
-        let seen = *changes.borrow_and_update();
+        let seen = *changes.borrow();
         let view = shared.view();
         let Some(link) = view.up_position(segment.pg, index) else { return Err(failure) };
         let request = PutShard {
             device: link.device,
             shard: ShardId { segment, index: ShardIndex(index as u8) },
-            epoch: view.epoch,
+            epoch: view.map.epoch,
             hash: shard.hash,
             data: shard.data.clone(),
             room: Room::Free,
@@ -78,7 +77,8 @@ pub(crate) async fn put(
                 link.node.put_shard(PutShard { room, ..request.clone() })
             }),
         };
-        let error = match while_up(&shared, &mut changes, segment, index, link, started).await {
+        let has_position = |now: &View| now.up_position(segment.pg, index).is_some_and(|it| it.device == link.device);
+        let error = match shared.while_map(has_position, started).await.unwrap_or(Err(NodeError::Unavailable)) {
             Ok(()) => {
                 shared.stats.shard_write_bytes.add(bytes);
                 return Ok(());
@@ -101,34 +101,9 @@ pub(crate) async fn put(
     Err(failure)
 }
 
-/// The node's answer, or `Unavailable` as soon as the map takes the position away from the device or says it is down.
-async fn while_up(
-    shared: &Shared,
-    changes: &mut watch::Receiver<u64>,
-    segment: SegmentName,
-    index: usize,
-    link: &Link,
-    mut answer: NodeResult<()>,
-) -> Result<(), NodeError> {
-    loop {
-        tokio::select! {
-            biased;
-            result = &mut answer => return result,
-            changed = changes.changed() => {
-                let view = shared.view();
-                let is_there = view.up_position(segment.pg, index).is_some_and(|now| now.device == link.device);
-                if changed.is_err() || !is_there {
-                    return Err(NodeError::Unavailable);
-                }
-            }
-        }
-    }
-}
-
 /// Waits for a map that is as new as the node's, but not for ever.
 pub(crate) async fn wait_for_epoch(shared: &Shared, epoch: xsan_types::Epoch) {
-    let mut changes = shared.changes();
-    let newer = async { while shared.view().epoch < epoch && changes.changed().await.is_ok() {} };
+    let newer = shared.until_map(|view| view.map.epoch >= epoch);
     if shared.env.timeout(shared.config.map_wait, newer).await.is_none() {
         tracing::warn!(%epoch, "a node has a newer placement map, which this host has not received");
     }

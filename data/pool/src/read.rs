@@ -58,64 +58,9 @@ impl Reading {
     pub(crate) fn source(&self, index: usize) -> Option<(Places<'_>, ShardId)> {
         let (segment, position) = (self.segment, ShardIndex(index as u8));
         match self.substitutes.iter().find(|(of, ..)| *of == index) {
-            Some((_, holder, id)) => Some((Places::only(holder, self.view.epoch), *id)),
+            Some((_, holder, id)) => Some((Places::only(holder, self.view.map.epoch), *id)),
             None => Some((self.view.readable(segment.pg, index)?, ShardId { segment, index: position })),
         }
-    }
-}
-
-/// How the bytes of one unit prove themselves.
-pub(crate) enum UnitCheck {
-    /// One checksum per block.
-    Blocks(Vec<Crc32c>),
-    /// One checksum over the first `bytes` bytes.
-    Whole { crc: Crc32c, bytes: usize },
-    /// The checksum goes over several units: whoever puts them together checks.
-    Later,
-}
-
-impl UnitCheck {
-    /// Number of checksums.
-    pub(crate) fn items(&self) -> usize {
-        match self {
-            Self::Blocks(crcs) => crcs.len(),
-            Self::Whole { .. } => 1,
-            Self::Later => 0,
-        }
-    }
-
-    /// The bytes of the unit that a checksum covers.
-    pub(crate) fn range(&self, item: usize) -> Range<usize> {
-        match self {
-            Self::Blocks(_) => item * BLOCK..(item + 1) * BLOCK,
-            Self::Whole { bytes, .. } => 0..*bytes,
-            Self::Later => 0..0,
-        }
-    }
-
-    /// Whether `bytes`, those of [`UnitCheck::range`], are right.
-    pub(crate) fn item_holds(&self, item: usize, bytes: &[u8]) -> bool {
-        match self {
-            Self::Blocks(crcs) => crcs.get(item) == Some(&crc32c(bytes)),
-            Self::Whole { crc, .. } => *crc == crc32c(bytes),
-            Self::Later => true,
-        }
-    }
-
-    /// The checksums that do not hold for the bytes of a whole unit.
-    pub(crate) fn wrong_items(&self, unit: &[u8]) -> Vec<usize> {
-        let is_wrong = |&item: &usize| !unit.get(self.range(item)).is_some_and(|bytes| self.item_holds(item, bytes));
-        (0..self.items()).filter(is_wrong).collect()
-    }
-
-    /// Whole blocks of the unit that the checksum proves.
-    pub(crate) fn proven(&self, item: usize) -> Range<usize> {
-        let range = self.range(item);
-        range.start..range.end / BLOCK * BLOCK
-    }
-
-    pub(crate) fn holds(&self, unit: &[u8]) -> bool {
-        (0..self.items()).all(|item| unit.get(self.range(item)).is_some_and(|bytes| self.item_holds(item, bytes)))
     }
 }
 
@@ -127,17 +72,50 @@ pub(crate) struct Unit {
     pub(crate) offset: u64,
     /// Bytes, a multiple of 4096.
     pub(crate) bytes: usize,
-    pub(crate) check: UnitCheck,
+    /// `Unverified` also if one checksum goes over several units: whoever puts them together checks.
+    pub(crate) check: Check,
+    /// The bytes that each checksum covers.
+    item_bytes: usize,
 }
 
 impl Unit {
+    /// Its checksums, one for each item.
+    pub(crate) fn crcs(&self) -> &[Crc32c] {
+        match &self.check {
+            Check::Blocks(crcs) => crcs,
+            Check::Whole(crc) => std::slice::from_ref(crc),
+            Check::Unverified => &[],
+        }
+    }
+
+    /// The bytes of the unit that a checksum covers.
+    pub(crate) fn range(&self, item: usize) -> Range<usize> {
+        item * self.item_bytes..(item + 1) * self.item_bytes
+    }
+
+    /// Whether a checksum holds for `bytes`, which begin at `start` in the unit.
+    pub(crate) fn item_holds(&self, item: usize, bytes: &[u8], start: usize) -> bool {
+        let covered = self.range(item);
+        bytes.get(covered.start - start..covered.end - start).is_some_and(|bytes| crc32c(bytes) == self.crcs()[item])
+    }
+
+    /// Whole blocks of the unit that the checksum proves.
+    pub(crate) fn proven(&self, item: usize) -> Range<usize> {
+        let range = self.range(item);
+        range.start..range.end / BLOCK * BLOCK
+    }
+
+    pub(crate) fn holds(&self, bytes: &[u8]) -> bool {
+        (0..self.crcs().len()).all(|item| self.item_holds(item, bytes, 0))
+    }
+
     /// Whole blocks of it. One checksum over the unit is left to whoever joins the parts.
     pub(crate) fn part(&self, range: Range<usize>) -> Self {
         let check = match &self.check {
-            UnitCheck::Blocks(crcs) => UnitCheck::Blocks(crcs[range.start / BLOCK..range.end / BLOCK].to_vec()),
-            UnitCheck::Whole { .. } | UnitCheck::Later => UnitCheck::Later,
+            Check::Blocks(crcs) => Check::Blocks(crcs[range.start / BLOCK..range.end / BLOCK].to_vec()),
+            Check::Whole(_) | Check::Unverified => Check::Unverified,
         };
-        Self { index: self.index, offset: self.offset + range.start as u64, bytes: range.len(), check }
+        Self { offset: self.offset + range.start as u64, bytes: range.len(), check, ..*self }
     }
 }
 
@@ -227,7 +205,7 @@ async fn attempt(reading: &Reading, unit: &Unit, read: Option<ShardRead>) -> Att
 
 fn judge(unit: &Unit, answer: Result<Buf, NodeError>) -> Attempt {
     match answer {
-        Ok(buf) if unit.check.holds(&buf) => Attempt::Good(buf),
+        Ok(buf) if unit.holds(&buf) => Attempt::Good(buf),
         Ok(buf) => Attempt::Wrong(buf),
         Err(error) => Attempt::Failed(error),
     }
@@ -347,10 +325,7 @@ pub(crate) fn or_stand_ins(
 }
 
 fn read_from(shared: &Arc<Shared>, read: SegmentRead, substitutes: Substitutes) -> StoreResult<Buf> {
-    let stripe = match validate(shared, &read) {
-        Ok(stripe) => stripe,
-        Err(error) => return Box::pin(std::future::ready(Err(error))),
-    };
+    let Ok(stripe) = validate(shared, &read) else { return Box::pin(std::future::ready(Err(StoreError::Internal))) };
     let reading = Reading {
         shared: Arc::clone(shared),
         view: shared.view(),
@@ -416,12 +391,8 @@ fn start(reading: &Reading, unit: &Unit) -> Option<ShardRead> {
 
 /// The common case: all bytes lie in one unit.
 fn read_one(reading: Reading, piece: Piece, bytes: usize, length: usize, check: Check) -> StoreResult<Buf> {
-    let check = match check {
-        Check::Blocks(crcs) => UnitCheck::Blocks(crcs),
-        Check::Whole(crc) => UnitCheck::Whole { crc, bytes: length },
-        Check::Unverified => UnitCheck::Later,
-    };
-    let unit = Unit { index: position_of(&reading, &piece), offset: piece.shard_offset, bytes, check };
+    let item_bytes = if matches!(check, Check::Whole(_)) { length } else { BLOCK };
+    let unit = Unit { index: position_of(&reading, &piece), offset: piece.shard_offset, bytes, check, item_bytes };
     let first = start(&reading, &unit);
     Box::pin(async move {
         let buf = match attempt(&reading, &unit, first).await {
@@ -467,16 +438,16 @@ fn cut(reading: &Reading, stripe: &Stripe, read: &SegmentRead) -> Result<(Vec<Un
             Some(at) => at,
             None => {
                 let check = match read.check {
-                    Check::Blocks(_) => UnitCheck::Blocks(Vec::new()),
-                    Check::Whole(_) | Check::Unverified => UnitCheck::Later,
+                    Check::Blocks(_) => Check::Blocks(Vec::new()),
+                    Check::Whole(_) | Check::Unverified => Check::Unverified,
                 };
-                units.push(Unit { index, offset: piece.shard_offset, bytes: 0, check });
+                units.push(Unit { index, offset: piece.shard_offset, bytes: 0, check, item_bytes: BLOCK });
                 units.len() - 1
             }
         };
         let entry = units.get_mut(unit).ok_or(StoreError::Internal)?;
         assert_eq!(entry.offset + entry.bytes as u64, piece.shard_offset, "rows follow each other in a shard");
-        if let (UnitCheck::Blocks(crcs), Check::Blocks(all)) = (&mut entry.check, &read.check) {
+        if let (Check::Blocks(crcs), Check::Blocks(all)) = (&mut entry.check, &read.check) {
             crcs.extend_from_slice(&all[answer / BLOCK..(answer + length) / BLOCK]);
         }
         places.push(Place { answer, unit, inside: entry.bytes, bytes: length });

@@ -199,16 +199,12 @@ fn is_absent<T>(answer: &Result<T, NodeError>) -> bool {
 
 /// A [`PoolView`] resolved for quick look-ups.
 pub(crate) struct View {
-    pub(crate) epoch: Epoch,
+    pub(crate) map: Arc<PoolView>,
     pool: PoolId,
     /// Index into `links` per position.
     groups: Vec<Box<[Option<u32>]>>,
     /// The same where data was, while it moves, the newest first.
     before: Vec<Vec<Box<[Option<u32>]>>>,
-    /// See [`PoolView::given_up`].
-    pub(crate) given_up: BTreeSet<(u32, usize)>,
-    /// See [`PoolView::lost`].
-    pub(crate) lost: BTreeSet<DeviceId>,
     /// Ordered by device.
     links: Vec<Arc<Link>>,
     /// The groups with the most positions up, and how many those have.
@@ -218,19 +214,14 @@ pub(crate) struct View {
     pub(crate) nodes: Vec<Arc<dyn NodeApi>>,
     /// Failure domains that are not leaving, up or not.
     pub(crate) domains: usize,
-    pub(crate) copies_per_zone: usize,
-    pub(crate) stand_ins: StandIns,
-    pub(crate) has_journal_class: bool,
     pub(crate) witness: Option<Arc<dyn NodeApi>>,
     /// Only one failure domain and the witness are online.
     pub(crate) relies_on_witness: bool,
-    pub(crate) index_pool: Option<PoolId>,
-    pub(crate) revisions: Option<Arc<Revisions>>,
 }
 
 impl View {
     /// Resolves a map.
-    pub(crate) fn resolve(pool: PoolId, width: usize, map: &PoolView, loads: &Loads) -> Result<Self, PoolError> {
+    pub(crate) fn resolve(pool: PoolId, width: usize, map: &Arc<PoolView>, loads: &Loads) -> Result<Self, PoolError> {
         if map.table.is_empty() {
             return Err(PoolError::NoGroups);
         }
@@ -268,7 +259,10 @@ impl View {
         };
         let groups = resolve(&map.table);
         let before = map.before.iter().map(|table| resolve(table)).collect();
-        let (best_up, best) = best_groups(&groups, &links);
+        let is_up = |at: &&u32| links[**at as usize].up;
+        let ups: Vec<usize> = groups.iter().map(|group| group.iter().flatten().filter(is_up).count()).collect();
+        let best_up = ups.iter().copied().max().unwrap_or(0);
+        let best = (0..).zip(ups).filter(|(_, up)| *up == best_up).map(|(index, _)| index).collect();
         let mut nodes: Vec<Arc<dyn NodeApi>> = Vec::new();
         for link in &links {
             if !nodes.iter().any(|node| Arc::ptr_eq(node, &link.node)) {
@@ -283,22 +277,15 @@ impl View {
         Ok(Self {
             witness,
             relies_on_witness,
-            epoch: map.epoch,
+            map: Arc::clone(map),
             pool,
             groups,
             before,
-            given_up: map.given_up.clone(),
-            lost: map.lost.clone(),
             links,
             best,
             best_up,
             nodes,
             domains,
-            copies_per_zone: map.copies_per_zone,
-            stand_ins: map.stand_ins,
-            has_journal_class: map.journal_class.is_some(),
-            index_pool: map.index_pool,
-            revisions: map.revisions.clone(),
         })
     }
 
@@ -355,7 +342,7 @@ impl View {
         let (now, before) = (self.position(pg, index), self.positions_before(pg, index));
         let other_is_away = now.into_iter().chain(before.iter().copied()).any(|link| !link.up);
         let mut up = now.into_iter().chain(before).filter(|link| link.up);
-        Some(Places { first: up.next()?, others: up.collect(), other_is_away, epoch: self.epoch })
+        Some(Places { first: up.next()?, others: up.collect(), other_is_away, epoch: self.map.epoch })
     }
 
     /// Whether no device has the position, nor had it before: nobody who returns will bring its shards.
@@ -365,7 +352,7 @@ impl View {
 
     /// Whether the target of a position was given up, so that its shards have no place until the map changes.
     pub(crate) fn has_lost_target(&self, pg: PgId, index: usize) -> bool {
-        self.given_up.contains(&(self.row(pg), index)) && self.position(pg, index).is_none()
+        self.map.given_up.contains(&(self.row(pg), index)) && self.position(pg, index).is_none()
     }
 
     /// Whether a device has a position, or had one before the running move.
@@ -376,7 +363,7 @@ impl View {
 
     /// Whether all failure domains but one were given up. Nothing can have a second copy then (P3).
     pub(crate) fn has_one_domain_left(&self) -> bool {
-        !self.lost.is_empty() && self.domains <= 1
+        !self.map.lost.is_empty() && self.domains <= 1
     }
 
     /// The devices of a group's positions.
@@ -413,11 +400,4 @@ impl View {
     pub(crate) fn up_position(&self, pg: PgId, index: usize) -> Option<&Arc<Link>> {
         self.position(pg, index).filter(|link| link.up)
     }
-}
-
-fn best_groups(groups: &[Box<[Option<u32>]>], links: &[Arc<Link>]) -> (usize, Vec<u32>) {
-    let is_up = |slot: &&Option<u32>| slot.and_then(|at| links.get(at as usize)).is_some_and(|link| link.up);
-    let ups: Vec<usize> = groups.iter().map(|group| group.iter().filter(is_up).count()).collect();
-    let most = ups.iter().copied().max().unwrap_or(0);
-    (most, (0..).zip(&ups).filter(|&(_, &up)| up == most).map(|(index, _)| index).collect())
 }

@@ -66,7 +66,7 @@ enum Space {
 
 /// Whether new data may go without stand-ins. The witness never has space for all of them.
 pub(crate) fn are_waived(shared: &Shared, view: &View) -> bool {
-    view.stand_ins == StandIns::IfSpace && (view.relies_on_witness || *shared.full.waiver.lock() == Some(true))
+    view.map.stand_ins == StandIns::IfSpace && (view.relies_on_witness || *shared.full.waiver.lock() == Some(true))
 }
 
 /// The part of a [`Need`] that describes copies with stand-ins. `online`: how many positions respond, for each group that takes new
@@ -157,13 +157,10 @@ async fn unless_offline<T>(
     device: DeviceId,
     answer: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, NodeError> {
-    let mut changes = shared.changes();
-    let is_up = || shared.view().link(device).is_some_and(|link| link.up);
-    tokio::select! {
-        biased;
-        answer = answer => answer,
-        () = async { while is_up() && changes.changed().await.is_ok() {} } => Err(NodeError::Unavailable),
-    }
+    shared
+        .while_map(|view| view.link(device).is_some_and(|link| link.up), answer)
+        .await
+        .unwrap_or(Err(NodeError::Unavailable))
 }
 
 async fn check_space(placing: &Placing<'_>, link: &Link, space: Space) -> Result<(), PutFailure> {
@@ -197,7 +194,7 @@ async fn put(
     let (device, room) =
         (link.device, if matches!(space, Space::ForCopies(_) | Space::Reserve) { Room::Reserve } else { Room::Free });
     let bytes = shard.data.iter().map(|piece| piece.len() as u64).sum();
-    let (epoch, data) = (shared.view().epoch, shard.data.clone());
+    let (epoch, data) = (shared.view().map.epoch, shard.data.clone());
     let request = PutShard { device, shard: id_of(segment, index), epoch, hash: shard.hash, data, room };
     let write = async {
         let _claim = match space {
@@ -344,7 +341,7 @@ pub(crate) async fn after_fill(
     }
     placing.layout.stand_ins = lookup::find(shared, segment).await.stand_ins;
     // They are never taken back, so a host that has not heard from the leader must not fill the devices with them.
-    let is_known = view.stand_ins == StandIns::Required || shared.full.waiver.lock().is_some();
+    let is_known = view.map.stand_ins == StandIns::Required || shared.full.waiver.lock().is_some();
     let space = match are_waived(shared, &view) {
         true => Space::Waived,
         false if is_known => Space::Free,

@@ -91,7 +91,7 @@ async fn read_as(cluster: &Cluster, bytes: &[u8], may_be_cold: bool, is_cold: bo
         may_be_cold,
         is_cold,
     };
-    let found = cluster.pool.read(read).await;
+    let found = cluster.store.read(read).await;
     assert!(found.as_ref().is_ok_and(|found| **found == *wanted) || found.is_err(), "wrong bytes were returned");
     found
 }
@@ -102,10 +102,10 @@ async fn what_no_device_has_is_read_from_the_bucket_and_never_wrong() {
         let (cluster, server) = (Cluster::new(scheme, 0), Arc::new(Server::default()));
         let bytes = Random::new(1).bytes(BYTES);
         let body = vec![Buf::copied(&bytes)];
-        cluster.pool.seal(segment(1), body.clone()).await.unwrap();
+        cluster.store.seal(segment(1), body.clone()).await.unwrap();
         cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(Arc::clone(&server) as Arc<dyn Bucket>));
-        cluster.pool.store_cold(segment(1), body).await.unwrap();
-        cluster.pool.free_shards(vec![segment(1)]).await.unwrap();
+        cluster.store.store_cold(segment(1), body).await.unwrap();
+        cluster.store.free_shards(vec![segment(1)]).await.unwrap();
         assert!(read(&cluster, &bytes).await.is_ok());
         assert_eq!(
             read_as(&cluster, &bytes, false, false).await.unwrap_err(),
@@ -118,7 +118,7 @@ async fn what_no_device_has_is_read_from_the_bucket_and_never_wrong() {
         assert!(matches!(read(&cluster, &bytes).await, Err(StoreError::Bucket { reason }) if reason.contains("503")));
         assert!(cluster.pool.bucket_troubles().reads.is_some());
         assert!(read(&cluster, &bytes).await.is_ok() && cluster.pool.bucket_troubles().reads.is_none());
-        cluster.pool.delete(vec![segment(1)]).await.unwrap();
+        cluster.store.delete(vec![segment(1)]).await.unwrap();
         while !server.objects.lock().unwrap().is_empty() {
             tokio::task::yield_now().await;
         }
@@ -132,9 +132,9 @@ async fn a_read_of_a_missing_object_does_not_wait_for_offline_devices() {
         let (mut cluster, server) = (Cluster::new(scheme, 0), Arc::new(Server::default()));
         let bytes = Random::new(1).bytes(BYTES);
         cluster.update(|view| view.stand_ins = StandIns::IfSpace);
-        cluster.pool.seal(segment(1), vec![Buf::copied(&bytes)]).await.unwrap();
+        cluster.store.seal(segment(1), vec![Buf::copied(&bytes)]).await.unwrap();
         cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(server as Arc<dyn Bucket>));
-        cluster.pool.free_shards(vec![segment(1)]).await.unwrap();
+        cluster.store.free_shards(vec![segment(1)]).await.unwrap();
         cluster.take_down(&[0]);
         let unknown = read_as(&cluster, &bytes, true, false).await.unwrap_err();
         assert_eq!(unknown.kind(), ErrorKind::Unavailable, "{scheme}: the offline device may have it");
@@ -149,9 +149,9 @@ async fn a_server_that_stores_something_else_is_not_believed() {
     cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(Arc::clone(&server) as Arc<dyn Bucket>));
     let body = vec![Buf::copied(&Random::new(1).bytes(BYTES))];
     server.lies.store(1, Ordering::Relaxed);
-    let stored = cluster.pool.store_cold(segment(1), body.clone()).await;
+    let stored = cluster.store.store_cold(segment(1), body.clone()).await;
     assert!(matches!(stored, Err(StoreError::Bucket { .. })), "{stored:?}");
-    cluster.pool.store_cold(segment(1), body).await.unwrap();
+    cluster.store.store_cold(segment(1), body).await.unwrap();
 }
 
 #[tokio::test]
@@ -159,13 +159,13 @@ async fn objects_that_another_history_may_need_are_neither_replaced_nor_deleted(
     let (cluster, server) = (Cluster::new(Scheme::replica(2).unwrap(), 0), Arc::new(Server::default()));
     let ([old, new], body) = ([1, 2].map(segment), vec![Buf::copied(&[7; 8192])]);
     cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(Arc::<Server>::clone(&server)));
-    cluster.pool.store_cold(old, body.clone()).await.unwrap();
+    cluster.store.store_cold(old, body.clone()).await.unwrap();
     let is_needed = Arc::new(AtomicBool::new(true));
     let flag = Arc::clone(&is_needed);
     cluster.pool.keep_objects_while(move || flag.load(Ordering::Relaxed));
 
-    cluster.pool.delete(vec![old]).await.unwrap();
-    cluster.pool.store_cold(new, body).await.expect_err("the name may be taken");
+    cluster.store.delete(vec![old]).await.unwrap();
+    cluster.store.store_cold(new, body).await.expect_err("the name may be taken");
     tokio::task::yield_now().await;
     assert!(server.objects.lock().unwrap().contains_key(&old));
     is_needed.store(false, Ordering::Relaxed);
@@ -189,7 +189,7 @@ async fn a_missing_object_is_reported_as_a_blocked_read_only_if_a_guest_wants_it
             may_be_cold: true,
             is_cold: true,
         };
-        let found = cluster.pool.read(read).await;
+        let found = cluster.store.read(read).await;
         assert!(matches!(found, Err(StoreError::Bucket { .. })), "it is asked for again: {found:?}");
         assert_eq!(cluster.pool.bucket_troubles().reads.is_some(), is_reported);
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, BufMut, BufPool, Env, OsRuntime};
-use xsan_pool::{DeviceView, Pool, PoolConfig, PoolView};
+use xsan_pool::{DeviceView, HomeStore, Pool, PoolConfig, PoolView, Pools};
 use xsan_types::{
     DeviceId, Epoch, Generation, PgId, PoolId, Random, Scheme, SegmentName, ShardId, ShardIndex, VolumeId, crc32c,
 };
@@ -27,9 +27,17 @@ pub fn schemes() -> Vec<Scheme> {
 
 pub struct Cluster {
     pub env: Env,
-    pub pool: Pool,
+    pub pool: Arc<Pool>,
+    pub store: HomeStore,
     pub nodes: Vec<Arc<FakeNode>>,
     pub view: PoolView,
+}
+
+/// The store of a volume in this pool.
+pub fn store_of(pool: &Arc<Pool>) -> HomeStore {
+    let pools = Pools::default();
+    pools.add(Arc::clone(pool));
+    HomeStore::new(pools, Arc::clone(pool), Epoch(1))
 }
 
 pub fn device(number: usize) -> DeviceId {
@@ -82,8 +90,8 @@ impl Cluster {
         let mut config = PoolConfig::new(PoolId(1), "test", scheme);
         adjust(&mut config);
         let bufs = BufPool::new(0, 4 << 20);
-        let pool = Pool::new(env.clone(), config, Arc::new(view.clone()), bufs).unwrap();
-        Self { env, pool, nodes, view }
+        let pool = Arc::new(Pool::new(env.clone(), config, Arc::new(view.clone()), bufs).unwrap());
+        Self { env, store: store_of(&pool), pool, nodes, view }
     }
 
     pub fn update(&mut self, change: impl FnOnce(&mut PoolView)) {
@@ -112,7 +120,7 @@ impl Cluster {
     }
 
     pub async fn seal(&self, name: SegmentName, body: &[u8]) -> Result<Holes, StoreError> {
-        self.pool.seal(name, vec![aligned(body)]).await
+        self.store.seal(name, vec![aligned(body)]).await
     }
 
     /// The shard of a position, wherever the map says it is.
@@ -168,7 +176,7 @@ impl Cluster {
     ) -> Result<Buf, StoreError> {
         let (segment_bytes, offset, length) = (body.len() as u64, offset as u64, length as u32);
         let (segment, wanted_by, may_be_cold, is_cold) = (name, WantedBy::Guest, false, false);
-        self.pool
+        self.store
             .read(SegmentRead { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold, is_cold })
             .await
     }

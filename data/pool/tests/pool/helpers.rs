@@ -24,10 +24,10 @@ impl<F: Fn(Order) -> BoxFuture<'static, Option<Filled>> + Send + Sync + 'static>
     }
 }
 
-fn carried_out_by(pool: &Pool) -> impl Fn(Order) -> BoxFuture<'static, Option<Filled>> + use<> {
-    let pool = pool.clone();
+fn carried_out_by(pool: &Arc<Pool>) -> impl Fn(Order) -> BoxFuture<'static, Option<Filled>> + use<> {
+    let pool = Arc::clone(pool);
     move |order| {
-        let pool = pool.clone();
+        let pool = Arc::clone(&pool);
         Box::pin(async move { pool.help(order).await })
     }
 }
@@ -51,13 +51,13 @@ async fn with_holes(segments: u64) -> Cluster {
 
 impl Cluster {
     /// The pool of another process, under the same map.
-    fn other_pool(&self) -> Pool {
+    fn other_pool(&self) -> Arc<Pool> {
         let config = PoolConfig::new(PoolId(1), "other", self.pool.scheme());
-        Pool::new(self.env.clone(), config, Arc::new(self.view.clone()), BufPool::new(0, 4 << 20)).unwrap()
+        Arc::new(Pool::new(self.env.clone(), config, Arc::new(self.view.clone()), BufPool::new(0, 4 << 20)).unwrap())
     }
 
     /// Under the same epoch.
-    fn set_helper(&self, of: &Pool, helper: impl Helper) {
+    fn set_helper(&self, of: &Arc<Pool>, helper: impl Helper) {
         let mut view = self.view.clone();
         view.devices.get_mut(&device(LACKING)).unwrap().helper = Some(Arc::new(helper));
         of.set_view(Arc::new(view)).unwrap();
@@ -73,7 +73,7 @@ impl Cluster {
 async fn the_owner_reads_nothing_of_a_segment_that_a_helper_fills() {
     let cluster = with_holes(1).await;
     cluster.set_helper(&cluster.pool, Taking(carried_out_by(&cluster.other_pool())));
-    assert_eq!(cluster.pool.fill_holes(segment(1), BYTES, missing()).await, Ok(Holes::default()));
+    assert_eq!(cluster.store.fill_holes(segment(1), BYTES, missing()).await, Ok(Holes::default()));
     assert!(cluster.is_filled(1));
     assert_eq!(cluster.pool.stats().shard_reads, 0);
 }
@@ -83,7 +83,7 @@ async fn the_owner_fills_what_a_helper_refuses_or_leaves() {
     let cluster = with_holes(2).await;
     for (number, answer) in [(1, None), (2, Some(Filled { missing: missing().0, gives_way: false }))] {
         cluster.set_helper(&cluster.pool, Taking(move |_| Box::pin(std::future::ready(answer.clone())) as _));
-        assert_eq!(cluster.pool.fill_holes(segment(number), BYTES, missing()).await, Ok(Holes::default()));
+        assert_eq!(cluster.store.fill_holes(segment(number), BYTES, missing()).await, Ok(Holes::default()));
         assert!(cluster.is_filled(number));
     }
 }
@@ -93,7 +93,7 @@ async fn a_segment_that_is_lost_is_called_so_though_there_is_a_helper() {
     let cluster = with_holes(1).await;
     cluster.set_helper(&cluster.pool, Taking(carried_out_by(&cluster.other_pool())));
     [0, 1].into_iter().for_each(|index| cluster.damage(segment(1), index, 10));
-    let filled = cluster.pool.fill_holes(segment(1), BYTES, missing()).await;
+    let filled = cluster.store.fill_holes(segment(1), BYTES, missing()).await;
     assert_eq!(filled, Err(StoreError::Corrupt { segment: segment(1), offset: 0 }));
 }
 
@@ -108,7 +108,7 @@ async fn a_new_map_ends_an_order_and_only_a_segment_that_is_urgent_then_keeps_it
             Box::pin(std::future::pending()) as _
         };
         cluster.set_helper(&cluster.pool, Taking(silent));
-        let fill = cluster.pool.fill_holes(segment(1), BYTES, missing());
+        let fill = cluster.store.fill_holes(segment(1), BYTES, missing());
         asked.notified().await;
         cluster.take_down(away);
         assert_eq!(cluster.env.timeout(Duration::from_secs(60), fill).await, Some(Ok(left)));
@@ -138,7 +138,7 @@ async fn a_helper_writes_nothing_under_another_map_or_for_an_order_that_makes_no
 #[tokio::test]
 async fn two_owners_that_help_each_other_do_not_wait_for_each_other() {
     let cluster = with_holes(32).await;
-    let pools = [cluster.pool.clone(), cluster.other_pool()];
+    let pools = [Arc::clone(&cluster.pool), cluster.other_pool()];
     let answers = Arc::new(std::sync::Mutex::new(Vec::new()));
     for (owner, helper) in [(0, 1), (1, 0)] {
         let (help, answers) = (carried_out_by(&pools[helper]), Arc::clone(&answers));
@@ -148,7 +148,8 @@ async fn two_owners_that_help_each_other_do_not_wait_for_each_other() {
         };
         cluster.set_helper(&pools[owner], Taking(noted));
     }
-    join_all((1..=32).map(|number| pools[number as usize % 2].fill_holes(segment(number), BYTES, missing()))).await;
+    let stores = pools.each_ref().map(crate::cluster::store_of);
+    join_all((1..=32).map(|number| stores[number as usize % 2].fill_holes(segment(number), BYTES, missing()))).await;
     assert_eq!(answers.lock().unwrap().len(), 32, "helpers have run out of time");
     assert!((1..=32).all(|number| cluster.is_filled(number)));
 }
@@ -166,7 +167,7 @@ async fn the_nodes_of_the_sources_share_the_computing_and_spare_the_link_of_the_
     }
     cluster.pool.set_view(Arc::new(view)).unwrap();
     for number in 1..=5 {
-        assert_eq!(cluster.pool.fill_holes(segment(number), BYTES, missing()).await, Ok(Holes::default()));
+        assert_eq!(cluster.store.fill_holes(segment(number), BYTES, missing()).await, Ok(Holes::default()));
         assert!(cluster.is_filled(number));
     }
     assert_eq!(*asked.lock().unwrap(), [1, 2, 3, 5, 0]);

@@ -150,14 +150,14 @@ async fn background_reads_are_hedged_late_and_throttled_unless_a_volume_frees_sp
         may_be_cold: false,
         is_cold: false,
     };
-    cluster.pool.read(read.clone()).await.unwrap();
-    let freeing = cluster.pool.make_room();
-    cluster.pool.read(read.clone()).await.unwrap();
+    cluster.store.read(read.clone()).await.unwrap();
+    let freeing = cluster.store.make_room();
+    cluster.store.read(read.clone()).await.unwrap();
     drop(freeing);
     assert_eq!(cluster.nodes[0].state().read_priorities, [Priority::Low, Priority::Writes]);
 
     cluster.stall(0, STALLED);
     let began = cluster.env.now();
-    assert!(*cluster.pool.read(read).await.unwrap() == body[..4096]);
+    assert!(*cluster.store.read(read).await.unwrap() == body[..4096]);
     assert!(cluster.env.now().since(began) >= Duration::from_secs(1));
 }

@@ -143,7 +143,7 @@ async fn holes_are_rebuilt_from_old_places_at_the_new_ones() {
             cluster.nodes.iter().for_each(|node| node.state().is_left = is_left);
             let carried = (0..width).find(|index| !gone.contains(index)).unwrap();
             cluster.carry(segment(1), carried, width);
-            assert_eq!(cluster.pool.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
+            assert_eq!(cluster.store.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
             for index in gone {
                 let filled = cluster.shard(segment(1), index).expect("at the new place");
                 let whole = cluster.nodes[index].state().shards[&shard(segment(2), index)].clone();
@@ -190,15 +190,15 @@ async fn positions_that_do_not_move_have_no_place_before() {
     let mut cluster = Cluster::to_move(Scheme::rs(2, 1).unwrap());
     let pg = |index| PgId { pool: PoolId(1), index };
     let carried = |cluster: &Cluster, group| {
-        let from = |index| (0..6).find(|number| cluster.pool.is_backfilled_from(pg(group), index, device(*number)));
+        let from = |index| (0..6).find(|number| cluster.store.is_backfilled_from(pg(group), index, device(*number)));
         [0, 1, 2].map(from)
     };
     assert_eq!(carried(&cluster, 0), [None; 3]);
     cluster.begin_move();
-    assert_eq!(cluster.pool.positions(pg(0)), [3, 4, 5].map(|number| Some(device(number))));
+    assert_eq!(cluster.store.positions(pg(0)), [3, 4, 5].map(|number| Some(device(number))));
     assert_eq!(carried(&cluster, 0), [Some(0), Some(1), Some(2)]);
     assert_eq!(carried(&cluster, 1), [None; 3]);
-    assert_eq!(cluster.pool.map_epoch(), cluster.view.epoch);
+    assert_eq!(cluster.store.map_epoch(), cluster.view.epoch);
 }
 
 #[tokio::test]
@@ -209,17 +209,17 @@ async fn devices_that_are_emptied_carry_no_new_sets_and_do_not_count() {
     };
     leave(&mut cluster, &[1, 4]);
     for volume in 0..500 {
-        let set = cluster.pool.plan_set(VolumeId(volume), &[]).unwrap();
+        let set = cluster.store.plan_set(VolumeId(volume), &[]).unwrap();
         assert!(set.len() == 3 && !set.contains(&device(1)) && !set.contains(&device(4)), "{set:?}");
     }
-    assert!(cluster.pool.is_avoided(device(4)) && !cluster.pool.is_avoided(device(0)));
-    assert!(cluster.pool.is_avoided(DeviceId(99)), "not of this pool");
-    assert_eq!(cluster.pool.set_size(), 3);
+    assert!(cluster.store.is_avoided(device(4)) && !cluster.store.is_avoided(device(0)));
+    assert!(cluster.store.is_avoided(DeviceId(99)), "not of this pool");
+    assert_eq!(cluster.store.set_size(), 3);
     leave(&mut cluster, &[2, 3]);
-    assert_eq!(cluster.pool.set_size(), 2, "what it may grow to without them");
-    assert_eq!(cluster.pool.plan_set(VolumeId(1), &[]).map(|set| set.len()), Ok(2));
+    assert_eq!(cluster.store.set_size(), 2, "what it may grow to without them");
+    assert_eq!(cluster.store.plan_set(VolumeId(1), &[]).map(|set| set.len()), Ok(2));
     leave(&mut cluster, &[5]);
-    assert_eq!(cluster.pool.plan_set(VolumeId(1), &[]), Err(StoreError::TooFew { found: 1, needed: 2 }));
+    assert_eq!(cluster.store.plan_set(VolumeId(1), &[]), Err(StoreError::TooFew { found: 1, needed: 2 }));
 }
 
 #[tokio::test]
@@ -237,7 +237,7 @@ async fn a_map_from_before_a_split_finds_a_new_group_at_the_holders_of_its_paren
     cluster.begin_move();
     (0..3).for_each(|index| cluster.carry(name, index, scheme.width()));
     cluster.check_reads(name, &body, &mut dice, 1, "half moved").await;
-    assert_eq!(cluster.pool.group_loss(pg).await, GroupLoss::Tolerated);
+    assert_eq!(cluster.store.group_loss(pg).await, GroupLoss::Tolerated);
     cluster.update(|view| view.given_up = (0..3).map(|index| (0, index)).collect());
-    assert_eq!(cluster.pool.group_loss(pg).await, GroupLoss::GivenUp);
+    assert_eq!(cluster.store.group_loss(pg).await, GroupLoss::GivenUp);
 }

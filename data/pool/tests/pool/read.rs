@@ -33,8 +33,8 @@ async fn bodies_in_any_pieces_give_the_same_shards() {
         let cluster = Cluster::new(scheme, 0);
         let body = dice.bytes(1_234_567);
         cluster.seal(segment(1), &body).await.unwrap();
-        cluster.pool.seal(segment(2), unaligned(&body, 4096)).await.unwrap();
-        cluster.pool.seal(segment(3), body.chunks(40960).map(aligned).collect()).await.unwrap();
+        cluster.store.seal(segment(2), unaligned(&body, 4096)).await.unwrap();
+        cluster.store.seal(segment(3), body.chunks(40960).map(aligned).collect()).await.unwrap();
         for index in 0..scheme.width() {
             let first = cluster.shard(segment(1), index).unwrap();
             for number in [2, 3] {
@@ -184,9 +184,9 @@ async fn a_request_that_makes_no_sense_is_refused() {
         read(u64::MAX - 4095, 4096, 1, 1 << 20),
         read(0, 4096, 1, 1 << 40),
     ] {
-        assert_eq!(cluster.pool.read(wrong).await.unwrap_err(), StoreError::Internal);
+        assert_eq!(cluster.store.read(wrong).await.unwrap_err(), StoreError::Internal);
     }
-    assert_eq!(cluster.pool.read(read(0, 0, 0, 1 << 20)).await.unwrap().len(), 0);
+    assert_eq!(cluster.store.read(read(0, 0, 0, 1 << 20)).await.unwrap().len(), 0);
 }
 
 #[tokio::test]

@@ -19,7 +19,8 @@ const UNIT: usize = UNIT_BYTES as usize;
 
 struct Real {
     env: Env,
-    pool: Pool,
+    pool: Arc<Pool>,
+    store: xsan_pool::HomeStore,
     disks: Vec<MemoryDisk>,
     nodes: Vec<Arc<Node>>,
     view: PoolView,
@@ -69,8 +70,8 @@ impl Real {
         let table = vec![(0..scheme.width()).map(|number| Some(device(number))).collect()];
         let view = PoolView { epoch: Epoch(1), table, devices, ..PoolView::default() };
         let config = PoolConfig::new(PoolId(1), "real", scheme);
-        let pool = Pool::new(env.clone(), config, Arc::new(view.clone()), BufPool::new(0, 4 << 20)).unwrap();
-        Self { env, pool, disks, nodes, view }
+        let pool = Arc::new(Pool::new(env.clone(), config, Arc::new(view.clone()), BufPool::new(0, 4 << 20)).unwrap());
+        Self { env, store: crate::cluster::store_of(&pool), pool, disks, nodes, view }
     }
 
     fn set(&mut self, number: usize, node: Arc<Node>, up: bool) {
@@ -99,7 +100,7 @@ impl Real {
         let check = Check::Blocks(crcs);
         let (segment_bytes, offset, length) = (body.len() as u64, offset as u64, length as u32);
         let (segment, wanted_by, may_be_cold, is_cold) = (name, WantedBy::Guest, false, false);
-        self.pool
+        self.store
             .read(SegmentRead { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold, is_cold })
             .await
     }
@@ -168,7 +169,7 @@ async fn real_nodes_give_back_what_was_sealed_with_m_of_them_dead() {
         for map_knows in [false, true] {
             let mut real = Real::new(scheme).await;
             let body = dice.bytes(1_400_832);
-            assert_eq!(real.pool.seal(segment(1), vec![aligned(&body)]).await, Ok(Holes::default()));
+            assert_eq!(real.store.seal(segment(1), vec![aligned(&body)]).await, Ok(Holes::default()));
             real.check_reads(segment(1), &body, &mut dice, "all alive").await;
             let dead = dice.choose(scheme.tolerates(), scheme.width());
             for &number in &dead {
@@ -189,7 +190,7 @@ async fn rotten_bits_and_unreadable_sectors_on_a_disk_are_repaired_there() {
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0 && !scheme.is_replica()) {
         let real = Real::new(scheme).await;
         let body = dice.bytes(1 << 20);
-        real.pool.seal(segment(1), vec![aligned(&body)]).await.unwrap();
+        real.store.seal(segment(1), vec![aligned(&body)]).await.unwrap();
         let at = real.find(0, &body[4096..8192]);
         real.disks[0].flip_bit(at + 99, 3);
         real.read_and_repair(&body, 4096, 4096).await;
@@ -215,7 +216,7 @@ async fn bad_sectors_at_different_places_of_all_shards_lose_no_block() {
         for number in 0..missing {
             real.kill(number, true).await;
         }
-        let holes = real.pool.seal(segment(1), vec![aligned(&body)]).await.unwrap();
+        let holes = real.store.seal(segment(1), vec![aligned(&body)]).await.unwrap();
         let shard = |index: usize| ShardId { segment: segment(1), index: ShardIndex(index as u8) };
         let mut places = Vec::new();
         for index in missing..scheme.width() {
@@ -242,7 +243,7 @@ async fn bad_sectors_at_different_places_of_all_shards_lose_no_block() {
                 may_be_cold: false,
                 is_cold: false,
             };
-            assert!(real.pool.read(read).await.as_deref() == Ok(wanted), "{scheme}: one checksum");
+            assert!(real.store.read(read).await.as_deref() == Ok(wanted), "{scheme}: one checksum");
         }
         damage();
         real.check_reads(segment(1), &body, &mut dice, &scheme.to_string()).await;
@@ -250,7 +251,7 @@ async fn bad_sectors_at_different_places_of_all_shards_lose_no_block() {
             real.restart(number).await;
         }
         damage();
-        assert_eq!(real.pool.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()), "{scheme}");
+        assert_eq!(real.store.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()), "{scheme}");
         assert_eq!(real.pool.stats().corrupt_reads, 0);
     }
 }
@@ -262,8 +263,8 @@ async fn rows_on_real_nodes_end_as_the_shards_of_a_seal() {
         let row = scheme.k() * UNIT;
         let mut real = Real::new(scheme).await;
         let body = dice.bytes(9 * row + 20_480);
-        real.pool.seal(segment(1), vec![aligned(&body)]).await.unwrap();
-        let writer = real.pool.open_rows(segment(2)).await.unwrap();
+        real.store.seal(segment(1), vec![aligned(&body)]).await.unwrap();
+        let writer = real.store.open_rows(segment(2)).await.unwrap();
         // Overlapping: nobody waits for the one before.
         let appends: Vec<_> = (0..9)
             .map(|number| {
@@ -279,7 +280,7 @@ async fn rows_on_real_nodes_end_as_the_shards_of_a_seal() {
         }
         real.check_reads(segment(2), &body[..9 * row], &mut dice, "open").await;
         for request in writer.flush_requests() {
-            real.pool.flush(request).await.unwrap();
+            real.store.flush(request).await.unwrap();
         }
         writer.finish(aligned(&body[9 * row..])).await.unwrap();
         for index in 0..scheme.width() {
@@ -296,7 +297,7 @@ async fn rows_on_real_nodes_end_as_the_shards_of_a_seal() {
 async fn a_restarted_node_ends_a_segment_of_rows() {
     let mut real = Real::new(Scheme::rs(2, 1).unwrap()).await;
     let body = Random::new(4).bytes(4 * UNIT);
-    let writer = real.pool.open_rows(segment(1)).await.unwrap();
+    let writer = real.store.open_rows(segment(1)).await.unwrap();
     writer.append(Band::new(2, 0..16), vec![aligned(&body[..2 * UNIT])], false).await.unwrap();
     real.kill(1, false).await;
     real.restart(1).await;
@@ -311,11 +312,11 @@ async fn a_restarted_node_ends_a_segment_of_rows() {
 async fn a_position_denies_a_band_only_if_it_has_a_shorter_shard() {
     let real = Real::new(Scheme::rs(2, 1).unwrap()).await;
     let row = Band::new(2, 0..16);
-    let writer = real.pool.open_rows(segment(1)).await.unwrap();
-    assert!(!real.pool.lacks_band(segment(1), row).await, "the disks may have been replaced");
+    let writer = real.store.open_rows(segment(1)).await.unwrap();
+    assert!(!real.store.lacks_band(segment(1), row).await, "the disks may have been replaced");
     writer.append(row, vec![aligned(&Random::new(4).bytes(2 * UNIT))], false).await.unwrap();
-    assert!(!real.pool.lacks_band(segment(1), row).await);
-    assert!(real.pool.lacks_band(segment(1), row.next(16)).await);
+    assert!(!real.store.lacks_band(segment(1), row).await);
+    assert!(real.store.lacks_band(segment(1), row.next(16)).await);
 }
 
 #[tokio::test]
@@ -324,17 +325,17 @@ async fn holes_on_real_nodes_are_filled_from_verified_shards() {
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         let mut real = Real::new(scheme).await;
         let body = dice.bytes(1_228_800);
-        real.pool.seal(segment(2), vec![aligned(&body)]).await.unwrap();
+        real.store.seal(segment(2), vec![aligned(&body)]).await.unwrap();
         let dead = dice.choose(scheme.tolerates(), scheme.width());
         for &number in &dead {
             real.kill(number, true).await;
         }
-        let holes = real.pool.seal(segment(1), vec![aligned(&body)]).await.unwrap();
+        let holes = real.store.seal(segment(1), vec![aligned(&body)]).await.unwrap();
         assert_eq!(holes.0.len(), dead.len());
         for &number in &dead {
             real.restart(number).await;
         }
-        let filled = real.pool.fill_holes(segment(1), body.len() as u64, holes).await;
+        let filled = real.store.fill_holes(segment(1), body.len() as u64, holes).await;
         assert_eq!(filled, Ok(Holes::default()));
         for index in 0..scheme.width() {
             assert_eq!(real.hash(segment(1), index).await, real.hash(segment(2), index).await, "{scheme} {index}");
@@ -351,8 +352,8 @@ async fn holes_on_real_nodes_are_filled_from_verified_shards() {
 async fn deleted_segments_leave_no_shards() {
     let real = Real::new(Scheme::rs(4, 2).unwrap()).await;
     let body = Random::new(7).bytes(300_000);
-    real.pool.seal(segment(1), vec![aligned(&body)]).await.unwrap();
-    real.pool.delete(vec![segment(1)]).await.unwrap();
+    real.store.seal(segment(1), vec![aligned(&body)]).await.unwrap();
+    real.store.delete(vec![segment(1)]).await.unwrap();
     assert_eq!(real.read(segment(1), &body[..4096], 0, 4096).await.unwrap_err(), StoreError::NotFound);
 }
 
@@ -361,12 +362,12 @@ async fn seals_notice_that_the_smallest_device_is_full_and_leave_its_reserve() {
     let real = Real::with_last(Scheme::rs(2, 1).unwrap(), 64 << 20).await;
     let body = Random::new(8).bytes(4 << 20);
     let mut number = 0;
-    while !real.pool.is_full() {
+    while !real.store.is_full() {
         number += 1;
-        assert_eq!(real.pool.seal(segment(number), vec![aligned(&body)]).await, Ok(Holes::default()), "{number}");
+        assert_eq!(real.store.seal(segment(number), vec![aligned(&body)]).await, Ok(Holes::default()), "{number}");
     }
     let status = real.nodes[2].devices().await.unwrap()[0];
     assert!(status.free() > reserve_bytes(status.capacity) / 2, "{status:?}");
     // What was taken on before finds its place, with all of its positions.
-    assert_eq!(real.pool.seal(segment(0), vec![aligned(&body)]).await, Ok(Holes::default()));
+    assert_eq!(real.store.seal(segment(0), vec![aligned(&body)]).await, Ok(Holes::default()));
 }

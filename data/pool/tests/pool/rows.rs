@@ -18,7 +18,7 @@ fn rs42() -> Scheme {
 }
 
 async fn open(cluster: &Cluster, number: u64) -> Arc<dyn RowWriter> {
-    cluster.pool.open_rows(segment(number)).await.unwrap()
+    cluster.store.open_rows(segment(number)).await.unwrap()
 }
 
 /// `rows` of a body whose rows have `row` bytes, in aligned pieces of `piece` bytes.
@@ -226,8 +226,8 @@ async fn a_device_that_hangs_fails_the_segment_when_the_map_says_it_is_down() {
 async fn rows_are_not_opened_where_a_position_is_missing() {
     let mut cluster = Cluster::new(rs42(), 0);
     cluster.take_down(&[5]);
-    assert_eq!(cluster.pool.open_rows(segment(1)).await.err(), Some(StoreError::TooFew { found: 5, needed: 6 }));
-    assert!(!cluster.pool.rows_possible());
+    assert_eq!(cluster.store.open_rows(segment(1)).await.err(), Some(StoreError::TooFew { found: 5, needed: 6 }));
+    assert!(!cluster.store.rows_possible());
 }
 
 #[tokio::test]
@@ -305,12 +305,15 @@ async fn a_position_that_never_had_a_row_says_so() {
     let body = Random::new(9).bytes(2 * row);
     let writer = open(&cluster, 1).await;
     writer.append(rows_band(rs42(), 0..2), rows_of(&body, row, 0..2, row), false).await.unwrap();
-    assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 16..32)).await);
+    assert!(!cluster.store.lacks_band(segment(1), Band::new(4, 16..32)).await);
     cluster.nodes[2].state().shards.values_mut().for_each(|shard| shard.bytes.truncate(UNIT + 8192));
-    assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 16..18)).await, "the rest of the row says nothing of it");
-    assert!(cluster.pool.lacks_band(segment(1), Band::new(4, 18..19)).await);
+    assert!(
+        !cluster.store.lacks_band(segment(1), Band::new(4, 16..18)).await,
+        "the rest of the row says nothing of it"
+    );
+    assert!(cluster.store.lacks_band(segment(1), Band::new(4, 18..19)).await);
     cluster.nodes[2].state().shards.clear();
-    assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 18..19)).await, "a disk may have been replaced");
+    assert!(!cluster.store.lacks_band(segment(1), Band::new(4, 18..19)).await, "a disk may have been replaced");
 }
 
 #[tokio::test]

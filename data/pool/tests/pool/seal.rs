@@ -78,7 +78,7 @@ async fn a_shard_that_was_refused_is_sent_again_when_there_is_room_for_it() {
     let cluster = Cluster::new(rs42(), 0);
     let node = Arc::clone(&cluster.nodes[0]);
     (node.state().is_full, node.state().used) = (true, CAPACITY);
-    let sealing = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&[7; 100_000])]);
+    let sealing = cluster.store.seal(segment(1), vec![crate::cluster::aligned(&[7; 100_000])]);
     // It is asked, and sent nothing.
     cluster.until(|cluster| cluster.nodes[0].state().calls >= 5).await;
     assert_eq!(node.state().puts, 1);
@@ -92,7 +92,7 @@ async fn a_position_whose_device_fails_meanwhile_is_written_to_its_next_device()
     let mut cluster = Cluster::new(rs42(), 1);
     let body = Random::new(4).bytes(500_000);
     cluster.stall(2, Stall { puts: true, ..Stall::default() });
-    let sealing = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&body)]);
+    let sealing = cluster.store.seal(segment(1), vec![crate::cluster::aligned(&body)]);
     cluster.until(|cluster| cluster.shard(segment(1), 5).is_some()).await;
     cluster.until(|cluster| cluster.shard(segment(1), 2).is_some()).await;
     // The device never answers; the map gives its position to the spare one.
@@ -109,7 +109,7 @@ async fn a_position_whose_device_fails_meanwhile_is_written_to_its_next_device()
 async fn a_device_that_hangs_becomes_a_hole_when_the_map_says_it_is_down() {
     let mut cluster = Cluster::new(rs42(), 0);
     cluster.stall(2, Stall { puts: true, ..Stall::default() });
-    let sealing = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&[7; 100_000])]);
+    let sealing = cluster.store.seal(segment(1), vec![crate::cluster::aligned(&[7; 100_000])]);
     cluster.until(|cluster| cluster.shard(segment(1), 2).is_some()).await;
     cluster.take_down(&[2]);
     assert_eq!(sealing.await, Ok(Holes(vec![ShardIndex(2)])));
@@ -119,7 +119,7 @@ async fn a_device_that_hangs_becomes_a_hole_when_the_map_says_it_is_down() {
 async fn a_node_with_a_newer_map_is_written_once_the_map_has_come() {
     let mut cluster = Cluster::new(rs42(), 0);
     cluster.nodes[3].state().epoch = Epoch(2);
-    let sealing = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&[7; 100_000])]);
+    let sealing = cluster.store.seal(segment(1), vec![crate::cluster::aligned(&[7; 100_000])]);
     cluster.until(|cluster| cluster.nodes[3].state().calls == 1).await;
     cluster.update(|_| {});
     assert_eq!(sealing.await, Ok(Holes::default()));
@@ -136,11 +136,11 @@ async fn a_map_that_never_comes_is_not_waited_for_for_ever() {
 #[tokio::test]
 async fn memory_bounds_how_many_segments_are_sealed_at_once() {
     // A shard of 1 MiB in 4 units is 256 KiB: six of them are 1.5 MiB, so two seals fit into 3 MiB.
-    let cluster = Cluster::with(rs42(), 0, |config| config.encode_bytes_max = 3 << 20);
+    let cluster = Cluster::with(rs42(), 0, |config| config.limits.bytes = 3 << 20);
     (0..6).for_each(|node| cluster.stall(node, Stall { puts: true, ..Stall::default() }));
     let body = Random::new(6).bytes(1 << 20);
     let seals: Vec<_> =
-        (0..6).map(|number| cluster.pool.seal(segment(number), vec![crate::cluster::aligned(&body)])).collect();
+        (0..6).map(|number| cluster.store.seal(segment(number), vec![crate::cluster::aligned(&body)])).collect();
     cluster.until(|cluster| cluster.nodes[0].state().puts_running.len() == 2).await;
     for _ in 0..1000 {
         xsan_env::yield_now().await;
@@ -157,11 +157,11 @@ async fn memory_bounds_how_many_segments_are_sealed_at_once() {
 #[tokio::test]
 async fn a_slow_disk_does_not_delay_the_seals_for_other_disks() {
     // A seal takes 1.5 MiB, and a disk may hold six shards of 256 KiB.
-    let cluster = Cluster::with(rs42(), 1, |config| config.encode_bytes_max = 3 << 20);
+    let cluster = Cluster::with(rs42(), 1, |config| config.limits.bytes = 3 << 20);
     cluster.stall(0, Stall { puts: true, ..Stall::default() });
     let body = Random::new(6).bytes(1 << 20);
     let seals: Vec<_> =
-        (0..20).map(|number| cluster.pool.seal(segment(number), vec![crate::cluster::aligned(&body)])).collect();
+        (0..20).map(|number| cluster.store.seal(segment(number), vec![crate::cluster::aligned(&body)])).collect();
     cluster.until(|cluster| cluster.nodes[0].state().puts_running.len() == 6).await;
     // Group 1 has no shard on node 0.
     let mut elsewhere = segment(20);
@@ -184,7 +184,8 @@ fn a_segment_is_not_encoded_by_the_thread_that_answers_guests() {
             // The only other thread is kept busy.
             let (release, held) = std::sync::mpsc::channel::<()>();
             drop(tokio::task::spawn_blocking(move || held.recv()));
-            let mut seal = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&Random::new(8).bytes(1 << 20))]);
+            let mut seal =
+                cluster.store.seal(segment(1), vec![crate::cluster::aligned(&Random::new(8).bytes(1 << 20))]);
             for _ in 0..1000 {
                 xsan_env::yield_now().await;
             }
@@ -197,9 +198,9 @@ fn a_segment_is_not_encoded_by_the_thread_that_answers_guests() {
 
 #[tokio::test]
 async fn a_seal_that_nobody_waits_for_any_more_gives_its_memory_back() {
-    let cluster = Cluster::with(rs42(), 0, |config| config.encode_bytes_max = 2 << 20);
+    let cluster = Cluster::with(rs42(), 0, |config| config.limits.bytes = 2 << 20);
     cluster.stall(0, Stall { puts: true, ..Stall::default() });
-    let sealing = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&Random::new(9).bytes(1 << 20))]);
+    let sealing = cluster.store.seal(segment(1), vec![crate::cluster::aligned(&Random::new(9).bytes(1 << 20))]);
     cluster.until(|cluster| cluster.nodes[0].state().puts_running.len() == 1).await;
     drop(sealing);
     cluster.stall(0, Stall::default());

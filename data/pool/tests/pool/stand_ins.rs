@@ -6,8 +6,8 @@ use futures::FutureExt;
 use lsm_block::store::stand_ins::{id_of, original};
 use lsm_block::store::{CopyOf, Holes, SegmentStore, StoreError};
 use std::sync::Arc;
-use xsan_pool::{HomeStore, Pools, Protection, StandIns};
-use xsan_types::{Epoch, Incarnation, MemberRef, Random, Scheme, SetId, ShardId, ShardIndex};
+use xsan_pool::{HomeStore, Protection, StandIns};
+use xsan_types::{Incarnation, MemberRef, Random, Scheme, SetId, ShardId, ShardIndex};
 
 const BYTES: usize = 300_000;
 
@@ -28,9 +28,8 @@ fn rs(k: u8, m: u8) -> Scheme {
 impl Outage {
     fn new(scheme: Scheme, spare: usize, offline: &[usize]) -> Self {
         let mut cluster = Cluster::new(scheme, spare);
-        cluster.update(|view| view.stand_ins = StandIns::IfSpace);
         cluster.take_down(offline);
-        let store = HomeStore::new(Pools::default(), Arc::new(cluster.pool.clone()), Epoch(1));
+        let store = crate::cluster::store_of(&cluster.pool);
         Self { cluster, store, body: Random::new(1).bytes(BYTES) }
     }
 

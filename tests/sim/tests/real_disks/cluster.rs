@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{BufPool, Disk, Env};
 use xsan_node::{DeviceHandle, DeviceIdentity, Node, NodeConfig, ShardIndex};
-use xsan_pool::{DeviceView, Pool, PoolConfig, PoolView};
+use xsan_pool::{DeviceView, HomeStore, Pool, PoolConfig, PoolView, Pools};
 use xsan_types::{ClusterId, DeviceId, Epoch, NodeId, PoolId, RegisterView, Scheme, VolumeId};
 use xsan_wire::node::NodeApi;
 
@@ -18,7 +18,7 @@ const GROUPS: usize = 8;
 
 pub struct Cluster {
     env: Env,
-    pool: Pool,
+    pool: Arc<Pool>,
     nodes: Vec<Arc<Node>>,
 }
 
@@ -77,7 +77,7 @@ impl Cluster {
             PoolView { epoch: Epoch(1), table: (0..GROUPS).map(group).collect(), devices, ..PoolView::default() };
         let config = PoolConfig::new(PoolId(1), "default", scheme);
         let pool = Pool::new(env.clone(), config, Arc::new(view), BufPool::new(0, 4 << 20)).expect("a map that fits");
-        Ok(Self { env: env.clone(), pool, nodes })
+        Ok(Self { env: env.clone(), pool: Arc::new(pool), nodes })
     }
 
     /// Takes the volume over.
@@ -86,7 +86,7 @@ impl Cluster {
             id: VOLUME,
             env: self.env.clone(),
             buffers: BufPool::new(0, 4 << 20),
-            store: Arc::new(self.pool.clone()),
+            store: Arc::new(HomeStore::new(Pools::default(), Arc::clone(&self.pool), Epoch(1))),
             registers,
             blocks: Arc::default(),
             memory: Arc::default(),
