@@ -32,7 +32,7 @@ impl Default for BlockCache {
 impl BlockCache {
     /// A cache of at most `bytes_max` bytes, its bookkeeping included.
     pub fn new(bytes_max: u64) -> Self {
-        // The library rounds the room of each shard up.
+        // The library rounds the space of each shard up.
         let blocks = bytes_max / ENTRY_BYTES / SHARDS as u64 * SHARDS as u64;
         let mut options = OptionsBuilder::new();
         options.shards(SHARDS).weight_capacity(blocks).estimated_items_capacity(blocks as usize);

@@ -11,7 +11,7 @@ pub enum VolumeError {
     /// Offset, length or size outside the rules.
     #[error("the request lies outside the volume or is not aligned to 512 bytes")]
     Invalid,
-    /// No room left in the pool; nothing acknowledged was lost.
+    /// No space left in the pool; nothing acknowledged was lost.
     #[error("no space left in the pool")]
     NoSpace,
     /// The volume has as much live data as it may have.

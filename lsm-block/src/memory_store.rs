@@ -53,8 +53,8 @@ impl Default for MemoryConfig {
     }
 }
 
-/// Room is needed when less than this part of it is left.
-const NEED_DIVISOR: f64 = 64.0;
+/// Space is needed when less than this part of it is left.
+const SHORTAGE_DIVISOR: f64 = 64.0;
 
 /// What happens to the call it is set for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +75,8 @@ struct Inner {
     config: MemoryConfig,
     state: Mutex<State>,
     changes: watch::Sender<u64>,
-    /// Bytes of sealed segments from which on there is no room for new data.
-    room: watch::Sender<usize>,
+    /// Bytes of sealed segments from which on there is no space for new data.
+    limit: watch::Sender<usize>,
     shortages: watch::Sender<u64>,
     coolings: watch::Sender<u64>,
 }
@@ -101,10 +101,10 @@ struct Test {
     before: BTreeMap<(u32, u8), DeviceId>,
     /// Open at their places, though their segments are sealed.
     stale_rows: BTreeSet<ShardId>,
-    /// Calls of `fill_holes`.
-    fills: u64,
+    /// Calls of `repair_holes`.
+    repairs: u64,
     /// Those of them that left no hole.
-    filled: Vec<SegmentName>,
+    repaired: Vec<SegmentName>,
     /// See [`MemoryStore::record_writes`].
     writes: Option<Vec<(SegmentName, Buf)>>,
     calls: u64,
@@ -153,7 +153,7 @@ impl MemoryStore {
             config,
             state: Mutex::new(state),
             changes: watch::Sender::new(0),
-            room: watch::Sender::new(usize::MAX),
+            limit: watch::Sender::new(usize::MAX),
             shortages: watch::Sender::new(0),
             coolings: watch::Sender::new(0),
         }))
@@ -297,18 +297,18 @@ impl MemoryStore {
     }
 
     /// How often holes were to be filled.
-    pub fn fills(&self) -> u64 {
-        self.state().test.fills
+    pub fn repairs(&self) -> u64 {
+        self.state().test.repairs
     }
 
     /// Segments that got all their missing positions, in that order.
-    pub fn filled(&self) -> Vec<SegmentName> {
-        self.state().test.filled.clone()
+    pub fn repaired(&self) -> Vec<SegmentName> {
+        self.state().test.repaired.clone()
     }
 
-    /// From so many bytes of sealed segments on there is no room for new data.
-    pub fn set_room(&self, bytes: usize) {
-        self.0.room.send_replace(bytes);
+    /// From so many bytes of sealed segments on there is no space for new data.
+    pub fn set_space_limit(&self, bytes: usize) {
+        self.0.limit.send_replace(bytes);
         if self.is_full() {
             self.0.shortages.send_modify(|count| *count += 1);
         }
@@ -432,7 +432,7 @@ impl MemoryStore {
         self.state().test.planned.len()
     }
 
-    /// New segments go to another pool from now on. Pools with a larger number say that data takes less room there.
+    /// New segments go to another pool from now on. Pools with a larger number say that data takes less space there.
     pub fn set_home(&self, pool: PoolId) {
         self.change(|state| state.home = Home { pool, change: state.home.change + 1, index_pool: None });
     }

@@ -42,7 +42,7 @@ pub enum StoreError {
         /// Which.
         device: DeviceId,
     },
-    /// No room.
+    /// No space.
     #[error("no space left in the pool")]
     NoSpace,
     /// No such set, segment or shard there.
@@ -93,8 +93,8 @@ pub enum GroupLoss {
     Tolerated,
     /// More, with those that have failed. This one of them may be read again.
     Failed(DeviceId),
-    /// More were given up.
-    GivenUp,
+    /// More were marked lost.
+    MarkedLost,
 }
 
 /// A member as made by [`SegmentStore::create_member`].
@@ -192,12 +192,12 @@ pub struct HeldShard {
     pub open: bool,
 }
 
-/// How much a pool needs room.
+/// How much free space a pool has.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Need {
+pub struct PoolSpace {
     /// 0 as long as there is plenty, 1 where the reserve begins.
-    pub part: f64,
-    /// 0 as long as garbage can wait, 1 where cleaning must keep up with guests (docs/design/space.md#pressure). Never less than `part`.
+    pub shortage: f64,
+    /// 0 as long as garbage can wait, 1 where cleaning must keep up with guests (docs/design/space.md#pressure). Never less than `shortage`.
     pub pressure: f64,
     /// Bytes of segments that can be written before that.
     pub spare_bytes: u64,
@@ -233,7 +233,7 @@ pub struct Move {
     /// Their positions among those that were offered, the most urgent first.
     pub segments: Vec<usize>,
     /// Held until they are deleted. `None`: another volume is moving segments, which may outdate this plan.
-    pub turn: Option<Permit>,
+    pub permit: Option<Permit>,
 }
 
 /// Work that no guest waits for.
@@ -241,7 +241,7 @@ pub struct Move {
 pub enum Work {
     /// Garbage is in the way of guests' writes.
     UrgentCleaning,
-    /// Garbage takes room that nobody needs yet.
+    /// Garbage takes space that nobody needs yet.
     Cleaning,
     /// Shards are read to see whether they are as they were.
     Scrub,
@@ -264,7 +264,7 @@ pub enum Cooling {
 /// Held while background work runs.
 pub type Permit = Box<dyn std::any::Any + Send>;
 
-/// Outcome of a seal: the positions that could not be written (their devices are away). At most m.
+/// Outcome of a seal: the positions that could not be written (their devices are offline). At most m.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holes(pub Vec<ShardIndex>);
 
@@ -373,12 +373,12 @@ pub trait SegmentStore: Send + Sync + 'static {
         self.choose_pg(volume, number)
     }
 
-    /// Chooses at most `count_max` segments of the home pool, given their groups and sizes, as of the last [`Self::need`].
+    /// Chooses at most `count_max` segments of the home pool, given their groups and sizes, as of the last [`Self::pool_space`].
     fn plan_move(&self, _segments: &[(PgId, u64)], _count_max: usize) -> Option<Move> {
         None
     }
 
-    /// The fraction of a group's positions that did not respond to the last [`Self::need`].
+    /// The fraction of a group's positions that did not respond to the last [`Self::pool_space`].
     fn offline_part(&self, _pg: PgId) -> f64 {
         0.0
     }
@@ -392,7 +392,7 @@ pub trait SegmentStore: Send + Sync + 'static {
         manifest: Vec<SealedSegment>,
     ) -> StoreResult<NewMember>;
 
-    /// See `NodeApi::append_with`. What is appended was taken on by its owner, so it finds room in the reserve when there is none for
+    /// See `NodeApi::append_with`. What is appended was taken on by its owner, so it finds space in the reserve when there is none for
     /// new data.
     fn append(
         &self,
@@ -509,23 +509,23 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Whether new data has no place. What is written all the same uses up the reserve (docs/design/space.md#the-device-reserve).
     fn is_full(&self) -> bool;
 
-    /// Whether room is being made, by any volume.
-    fn makes_room(&self) -> bool;
+    /// Whether space is being freed, by any volume.
+    fn is_freeing_space(&self) -> bool;
 
-    /// Says that a volume is making room, until the answer is dropped.
-    fn make_room(&self) -> Permit;
+    /// Says that a volume is freeing space, until the answer is dropped.
+    fn begin_freeing(&self) -> Permit;
 
-    /// Waits for a turn to do work that no guest waits for.
-    fn turn(&self, work: Work) -> BoxFuture<'static, Permit>;
+    /// Waits for a permit to do work that no guest waits for.
+    fn admit(&self, work: Work) -> BoxFuture<'static, Permit>;
 
-    /// How much the pool needs room, by what its devices say now (docs/design/space.md#pressure).
-    fn need(&self) -> BoxFuture<'static, Need>;
+    /// How much free space the pool has, by what its devices say now (docs/design/space.md#pressure).
+    fn pool_space(&self) -> BoxFuture<'static, PoolSpace>;
 
     /// Counts up whenever the pressure becomes high, or new data finds no place any more: whoever has something to clean may help.
     fn shortages(&self) -> tokio::sync::watch::Receiver<u64>;
 
     /// Completes when new data has a place.
-    fn room(&self) -> BoxFuture<'static, ()>;
+    fn wait_for_space(&self) -> BoxFuture<'static, ()>;
 
     /// Version of the map.
     fn map_epoch(&self) -> Epoch;
@@ -536,14 +536,14 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Shards that a device holds of a volume, in order, the first behind `after`; empty at the end.
     fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>>;
 
-    /// How many more losses a segment of this group survives that has these holes. Devices that are away count as lost.
+    /// How many more losses a segment of this group survives that has these holes. Devices that are offline count as lost.
     fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize;
 
-    /// For how many segments at a time [`SegmentStore::fill_holes`] is worth calling now; one at least.
-    fn fills_at_once(&self) -> usize;
+    /// For how many segments at a time [`SegmentStore::repair_holes`] is worth calling now; one at least.
+    fn repairs_at_once(&self) -> usize;
 
     /// Rebuilds missing positions of a segment that has holes; answers those that are still missing.
-    fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes>;
+    fn repair_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes>;
 
     /// Reports which positions a listed segment misses, and the stand-ins that devices hold for them (docs/design/writes.md#stand-ins).
     fn note_holes(&self, _segment: SealedSegment, _holes: Holes, _stand_ins: Vec<StandIn>) {}

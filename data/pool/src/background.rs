@@ -49,7 +49,7 @@ impl Background {
     }
 
     /// Permits are granted in the order of the requests, so volumes share them evenly.
-    pub(crate) fn turn(&self, work: Work) -> BoxFuture<'static, Permit> {
+    pub(crate) fn admit(&self, work: Work) -> BoxFuture<'static, Permit> {
         let permits = Arc::clone(match work {
             Work::Scrub => &self.scrubs,
             Work::Cooling => &self.coolings,
@@ -66,8 +66,8 @@ fn urgent_copies(limits: WorkLimits) -> usize {
     (limits.workers + 1).min(fit).max(2)
 }
 
-/// See `SegmentStore::fills_at_once`. One volume can use all disks, and many volumes share them.
-pub(crate) fn fills_at_once(shared: &Shared) -> usize {
+/// See `SegmentStore::repairs_at_once`. One volume can use all disks, and many volumes share them.
+pub(crate) fn repairs_at_once(shared: &Shared) -> usize {
     let disks = shared.view().links().iter().filter(|link| link.up).count();
     (disks * SEGMENTS_PER_DISK / shared.background.offered.lock().len().max(1)).max(SEGMENTS_MIN)
 }
@@ -155,17 +155,17 @@ impl RepairPermit {
         offset: u64,
         bytes: usize,
     ) -> Result<Buf, NodeError> {
-        let (places, shard) = reading.source(index).ok_or(NodeError::Unavailable)?;
+        let (holders, shard) = reading.source(index).ok_or(NodeError::Unavailable)?;
         let (shared, priority) = (&reading.shared, self.priority);
         shared.stats.shard_reads.inc();
         shared.stats.shard_read_bytes.add(bytes as u64);
-        let timed = places.first.load.begin_shard_read(shared.env.now());
+        let timed = holders.first.load.begin_shard_read(shared.env.now());
         // A shard has at most a segment's 64 MiB.
         let read =
-            places.ask(move |link| link.node.read_shard_with(link.device, shard, offset, bytes as u32, priority));
+            holders.ask(move |link| link.node.read_shard_with(link.device, shard, offset, bytes as u32, priority));
         let answer = read.await;
         timed.end(shared.env.now());
-        self.grant.release_slot(Resource::Disk(places.first.device));
+        self.grant.release_slot(Resource::Disk(holders.first.device));
         answer.and_then(|buf| if buf.len() == bytes { Ok(buf) } else { Err(NodeError::Corrupt) })
     }
 

@@ -1,4 +1,4 @@
-//! Bytes whose own device is away, late or wrong, out of any k other shards.
+//! Bytes whose own device is offline, late or wrong, out of any k other shards.
 //!
 //! The same range of any k shards gives the same range of every shard. Sources are not verified one by one (their
 //! checksums belong to other blocks): the result is, and if it is wrong, other sets of k are tried until it is right
@@ -35,7 +35,7 @@ pub(crate) enum Own {
     /// It is nowhere: its device does not have it, or there is none.
     Missing,
     /// Its device does not answer.
-    Away,
+    Offline,
     /// Its device has not answered yet; somebody else is waiting for it.
     Pending,
 }
@@ -51,7 +51,7 @@ pub(crate) struct Column {
 #[derive(Default)]
 struct Lost {
     /// Does not answer, no device, or the device does not have it.
-    away: usize,
+    offline: usize,
     /// Of them: it is nowhere, whoever comes back.
     missing: usize,
     /// The device cannot read them.
@@ -82,13 +82,13 @@ impl<'a> Sources<'a> {
             if let Some(column) = have.iter().find(covers) {
                 let from = (offset - column.offset) as usize;
                 sources.found.push((index, column.buf.slice(from..from + bytes)));
-            } else if let Some((places, _)) = reading.source(index) {
-                let link = places.first;
+            } else if let Some((holders, _)) = reading.source(index) {
+                let link = holders.first;
                 // Data shards before parity; among copies the least busy one.
                 let busy = if reading.shared.scheme().is_replica() { link.load.inflight() } else { 0 };
                 candidates.push((link.load.is_late(), busy, index));
             } else {
-                sources.lost.away += 1;
+                sources.lost.offline += 1;
                 sources.lost.missing += usize::from(reading.view.is_hole(reading.segment.pg, index));
             }
         }
@@ -138,7 +138,7 @@ impl<'a> Sources<'a> {
             }
             match next {
                 None if self.candidates.is_empty() => {
-                    self.lost.away += running.len();
+                    self.lost.offline += running.len();
                     return;
                 }
                 None => is_patient = false,
@@ -146,7 +146,7 @@ impl<'a> Sources<'a> {
                 Some(Some((index, Ok(buf)))) => self.found.push((index, buf)),
                 Some(Some((index, Err(NodeError::Corrupt)))) => self.lost.unreadable.push(index),
                 Some(Some((_, Err(error)))) => {
-                    self.lost.away += 1;
+                    self.lost.offline += 1;
                     self.lost.missing += usize::from(error == NodeError::NotFound);
                 }
             }
@@ -173,10 +173,10 @@ impl<'a> Sources<'a> {
         if has_bad_source || matches!(own, Own::Wrong(_) | Own::Unreadable) {
             suspects::verify(self.reading);
         }
-        let own_away = usize::from(matches!(own, Own::Away | Own::Missing | Own::Pending));
+        let own_offline = usize::from(matches!(own, Own::Offline | Own::Missing | Own::Pending));
         let own_missing = usize::from(matches!(own, Own::Missing));
         let missing = self.lost.missing + own_missing;
-        let silent = self.lost.away + own_away - missing;
+        let silent = self.lost.offline + own_offline - missing;
         // Whoever comes back: nobody can make k of the others. A row that was never written everywhere, and so never acknowledged,
         // looks like this, or as if it were damaged.
         if missing > 0 && self.found.len() + self.lost.unreadable.len() + silent < needed {
@@ -261,7 +261,7 @@ fn around_bad_sectors<'a>(
                     bytes if part.holds(&bytes) => bytes,
                     bytes => rebuild(reading, &part, Own::Wrong(bytes), have).await?,
                 },
-                Own::Missing | Own::Away | Own::Pending => rebuild(reading, &part, own.clone(), have).await?,
+                Own::Missing | Own::Offline | Own::Pending => rebuild(reading, &part, own.clone(), have).await?,
             };
             joined[range].copy_from_slice(&bytes);
         }

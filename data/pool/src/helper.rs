@@ -56,17 +56,17 @@ pub trait Helper: Send + Sync + 'static {
     fn fill(&self, order: Order, patience: Duration) -> BoxFuture<'static, Option<Filled>>;
 }
 
-/// See `SegmentStore::fill_holes`. That a segment is lost is found in this process, and never taken from a helper.
-pub(crate) async fn fill(
+/// See `SegmentStore::repair_holes`. That a segment is lost is found in this process, and never taken from a helper.
+pub(crate) async fn repair(
     shared: Arc<Shared>,
     segment: SegmentName,
     bytes: u64,
     holes: Holes,
 ) -> Result<Holes, StoreError> {
     let mut changes = shared.changes();
-    let fill_here = || holes::fill(Arc::clone(&shared), segment, bytes, holes.clone(), None);
+    let repair_here = || holes::repair(Arc::clone(&shared), segment, bytes, holes.clone(), None);
     if !shared.view().has_helpers() {
-        return fill_here().await;
+        return repair_here().await;
     }
     loop {
         let fill = async {
@@ -82,7 +82,7 @@ pub(crate) async fn fill(
             };
             match send(helper.flatten(), order).await {
                 Some(left) => Ok(left),
-                None => fill_here().await,
+                None => repair_here().await,
             }
         };
         tokio::select! {
@@ -158,7 +158,7 @@ pub(crate) async fn help(shared: Arc<Shared>, order: Order) -> Option<Filled> {
     let Order { segment, segment_bytes, missing, epoch, .. } = order;
     let fill = async {
         wait_for_epoch(&shared, epoch).await;
-        let fill = holes::fill(Arc::clone(&shared), segment, segment_bytes, Holes(missing), Some(BEGINS_WITHIN));
+        let fill = holes::repair(Arc::clone(&shared), segment, segment_bytes, Holes(missing), Some(BEGINS_WITHIN));
         under_map(&shared, epoch, fill).await
     };
     let left = shared.env.timeout(HELPS_FOR, fill).await??.ok()?;

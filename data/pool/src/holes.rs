@@ -42,7 +42,7 @@ async fn ask_target(reading: &Reading, stripe: &Stripe, index: usize) -> Target 
     let Reading { shared, view, segment, .. } = reading;
     let Some(link) = view.up_position(segment.pg, index) else { return Target::Unusable };
     let shard = ShardId { segment: *segment, index: ShardIndex(index as u8) };
-    let (info, status) = join(link.node.shard_info(link.device, shard), shared.ask_for_room(link)).await;
+    let (info, status) = join(link.node.shard_info(link.device, shard), shared.ask_for_space(link)).await;
     if let Some(ShardInfo { hash, .. }) = info.ok().filter(|info| !info.open && info.bytes == stripe.shard_bytes()) {
         // That shard may be unflushed, incomplete, or about to be freed under an older map. Its stand-ins are deleted next.
         let held = link.node.hold_shard(HoldShard { device: link.device, shard, epoch: view.map.epoch, hash });
@@ -56,7 +56,7 @@ async fn ask_target(reading: &Reading, stripe: &Stripe, index: usize) -> Target 
 }
 
 /// Rebuilds what it can of `holes`, in this process. It rebuilds nothing if it cannot begin within `patience`.
-pub(crate) async fn fill(
+pub(crate) async fn repair(
     shared: Arc<Shared>,
     segment: SegmentName,
     segment_bytes: u64,
@@ -212,7 +212,7 @@ impl Source {
 /// Why a set of sources did not serve.
 enum Failure {
     /// The source at this place of the list does not answer.
-    Away(usize),
+    Offline(usize),
     /// It cannot be read, or its hash is wrong.
     Damaged(usize),
     Store(StoreError),
@@ -249,15 +249,15 @@ async fn rebuild_once(
     damaged: &mut Vec<usize>,
 ) -> Result<Vec<Encoded>, StoreError> {
     let k = stripe.k();
-    let (mut sources, mut away) = find_sources(reading, stripe, except).await;
+    let (mut sources, mut offline) = find_sources(reading, stripe, except).await;
     sources.sort_by_key(|source| !permit.sources.contains(&source.index));
     let were_enough = sources.len() >= k;
     while let Some(chosen) = sources.get(..k) {
         match rebuild_from(reading, stripe, permit, chosen, wanted).await {
             Ok(shards) => return Ok(shards),
-            Err(Failure::Away(at)) => {
+            Err(Failure::Offline(at)) => {
                 sources.remove(at);
-                away += 1;
+                offline += 1;
             }
             Err(Failure::Damaged(at)) => damaged.push(sources.remove(at).index),
             Err(Failure::Store(error)) => return Err(error),
@@ -270,7 +270,7 @@ async fn rebuild_once(
         return Ok(shards);
     }
     let found = sources.len();
-    if away > 0 {
+    if offline > 0 {
         return Err(StoreError::TooFew { found, needed: k });
     }
     tracing::debug!(segment = %reading.segment, found, needed = k, "too few good shards to rebuild from");
@@ -281,8 +281,8 @@ async fn rebuild_once(
 fn have_checked(reading: &Reading, damaged: Vec<usize>) {
     for index in damaged {
         let shard = ShardId { segment: reading.segment, index: ShardIndex(index as u8) };
-        let Some(places) = reading.view.readable(shard.segment.pg, index) else { continue };
-        let check = places.ask(move |link| link.node.verify_shard(link.device, shard));
+        let Some(holders) = reading.view.readable(shard.segment.pg, index) else { continue };
+        let check = holders.ask(move |link| link.node.verify_shard(link.device, shard));
         // Nobody waits for it: a failing disk may take long.
         drop(reading.shared.env.spawn("damaged source", async move { drop(check.await) }));
     }
@@ -300,7 +300,7 @@ async fn salvage_sources(
     if all.len() <= k {
         return None;
     }
-    let _turn = reading.shared.salvages.turn.acquire().await.ok()?;
+    let _permit = reading.shared.salvages.permits.acquire().await.ok()?;
     let shards = join_all(all.iter().map(|source| read_as_it_is(reading, stripe, permit, source))).await;
     let shared = Arc::clone(&reading.shared);
     let right = reading.shared.env.behind(move || shared.salvages.run(&shared.codec, k, &shards, &except)).await?;
@@ -319,13 +319,13 @@ async fn find_sources(reading: &Reading, stripe: &Stripe, except: &BTreeSet<usiz
     let may_serve = |index: &usize| !except.contains(index) || reading.substitutes.iter().any(|(of, ..)| of == index);
     let candidates: Vec<usize> = (0..stripe.scheme().width()).filter(may_serve).collect();
     let infos = candidates.into_iter().map(|index| async move {
-        let Some((places, shard)) = reading.source(index) else {
+        let Some((holders, shard)) = reading.source(index) else {
             let is_hole = reading.view.is_hole(reading.segment.pg, index);
             return (index, Err(if is_hole { NodeError::NotFound } else { NodeError::Unavailable }));
         };
-        (index, places.ask(move |link| link.node.shard_info(link.device, shard)).await)
+        (index, holders.ask(move |link| link.node.shard_info(link.device, shard)).await)
     });
-    let (mut sources, mut away) = (Vec::new(), 0);
+    let (mut sources, mut offline) = (Vec::new(), 0);
     for (index, info) in join_all(infos).await {
         match info {
             Ok(info) if !info.open && info.bytes == stripe.shard_bytes() => {
@@ -337,10 +337,10 @@ async fn find_sources(reading: &Reading, stripe: &Stripe, except: &BTreeSet<usiz
             }
             // It answers and has nothing: whoever comes back, this one brings nothing.
             Err(NodeError::NotFound) => {}
-            Err(_) => away += 1,
+            Err(_) => offline += 1,
         }
     }
-    (sources, away)
+    (sources, offline)
 }
 
 /// The shards `wanted` from exactly these sources.
@@ -360,7 +360,7 @@ async fn rebuild_from(
                 inputs.push(Loaded { index: ShardIndex(sources[at].index as u8), hash: sources[at].hash, data })
             }
             Err(NodeError::Corrupt) => return Err(Failure::Damaged(at)),
-            Err(_) => return Err(Failure::Away(at)),
+            Err(_) => return Err(Failure::Offline(at)),
         }
     }
     // One source means replicas: its bytes are theirs.

@@ -7,7 +7,7 @@ use crate::stand_ins::{self, Ledger, Protection};
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::StandIn;
 use lsm_block::store::{
-    Cooling, CopyOf, GroupLoss, HeldShard, Holes, Home, Move, Need, NewMember, Permit, RowWriter, SegmentRead,
+    Cooling, CopyOf, GroupLoss, HeldShard, Holes, Home, Move, NewMember, Permit, PoolSpace, RowWriter, SegmentRead,
     SegmentStore, StoreError, StoreResult, Work,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -172,16 +172,16 @@ impl SegmentStore for HomeStore {
         fn responds(device: DeviceId) -> BoxFuture<'static, bool>;
         fn siblings(device: DeviceId) -> Vec<DeviceId>;
         fn is_full_witness(device: DeviceId) -> bool;
-        fn makes_room() -> bool;
-        fn make_room() -> Permit;
-        fn turn(work: Work) -> BoxFuture<'static, Permit>;
-        fn need() -> BoxFuture<'static, Need>;
+        fn is_freeing_space() -> bool;
+        fn begin_freeing() -> Permit;
+        fn admit(work: Work) -> BoxFuture<'static, Permit>;
+        fn pool_space() -> BoxFuture<'static, PoolSpace>;
         fn shortages() -> watch::Receiver<u64>;
         fn map_epoch() -> Epoch;
         fn devices() -> Vec<DeviceId>;
         fn list(device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>>;
-        fn fills_at_once() -> usize;
-        fn room() -> BoxFuture<'static, ()>;
+        fn repairs_at_once() -> usize;
+        fn wait_for_space() -> BoxFuture<'static, ()>;
         fn changes() -> watch::Receiver<u64>;
     }
 
@@ -280,8 +280,8 @@ impl SegmentStore for HomeStore {
         self.in_all_buckets(|pool| pool.peek_cold(volume))
     }
 
-    fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
-        self.of(segment.pg).fill_for(Arc::clone(&self.ledger), segment, segment_bytes, holes)
+    fn repair_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
+        self.of(segment.pg).repair_for(Arc::clone(&self.ledger), segment, segment_bytes, holes)
     }
 
     fn has_stand_ins(&self) -> bool {

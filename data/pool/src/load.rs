@@ -15,7 +15,7 @@ use xsan_types::DeviceId;
 /// One read in so many is timed: two clock readings are a third of what a read costs the pool.
 pub(crate) const SAMPLE_EVERY: u32 = 8;
 /// After so many samples the percentile is computed and old samples lose half their weight.
-const SAMPLES_PER_TURN: u32 = 256;
+const SAMPLES_PER_PERIOD: u32 = 256;
 /// Quarter octaves of microseconds up to 2^30 us.
 const BUCKETS: usize = 128;
 /// No read is hedged before this time, however quick the devices are.
@@ -90,7 +90,7 @@ pub(crate) type InFlight = DropGuard<Arc<Load>, fn(Arc<Load>)>;
 pub(crate) struct Load {
     inflight: AtomicU32,
     late: AtomicU32,
-    turns: AtomicU32,
+    reads: AtomicU32,
     samples: AtomicU32,
     buckets: [AtomicU32; BUCKETS],
     p99_us: AtomicU64,
@@ -103,7 +103,7 @@ impl Default for Load {
         Self {
             inflight: AtomicU32::new(0),
             late: AtomicU32::new(0),
-            turns: AtomicU32::new(0),
+            reads: AtomicU32::new(0),
             samples: AtomicU32::new(0),
             buckets: std::array::from_fn(|_| AtomicU32::new(0)),
             p99_us: AtomicU64::new(0),
@@ -156,23 +156,23 @@ impl Load {
 
     /// Whether the next read is one of those that are timed.
     pub(crate) fn is_sampled(&self) -> bool {
-        self.turns.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY)
+        self.reads.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY)
     }
 
     /// Counts one time; true when the percentile was computed anew.
     pub(crate) fn record(&self, took: Duration) -> bool {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.buckets[bucket_of(us)].fetch_add(1, Ordering::Relaxed);
-        if self.samples.fetch_add(1, Ordering::Relaxed) + 1 < SAMPLES_PER_TURN {
+        if self.samples.fetch_add(1, Ordering::Relaxed) + 1 < SAMPLES_PER_PERIOD {
             return false;
         }
         self.samples.store(0, Ordering::Relaxed);
-        self.turn();
+        self.end_period();
         true
     }
 
     /// Computes the percentile and halves the counters. Racing records may be lost: a few samples among hundreds.
-    fn turn(&self) {
+    fn end_period(&self) {
         let counts: [u32; BUCKETS] = std::array::from_fn(|i| self.buckets[i].load(Ordering::Relaxed));
         let total: u64 = counts.iter().map(|&count| u64::from(count)).sum();
         let mut above = total / 100;
@@ -273,11 +273,11 @@ mod tests {
     fn the_percentile_follows_the_device_and_forgets() {
         let load = Load::default();
         let feed = |us: u64, count: u32| (0..count).for_each(|_| _ = load.record(Duration::from_micros(us)));
-        feed(100, 2 * SAMPLES_PER_TURN);
+        feed(100, 2 * SAMPLES_PER_PERIOD);
         assert!((100..128).contains(&load.p99_us()), "{}", load.p99_us());
-        feed(10_000, SAMPLES_PER_TURN);
+        feed(10_000, SAMPLES_PER_PERIOD);
         assert!((10_000..12_500).contains(&load.p99_us()), "{}", load.p99_us());
-        feed(100, 12 * SAMPLES_PER_TURN);
+        feed(100, 12 * SAMPLES_PER_PERIOD);
         assert!((100..128).contains(&load.p99_us()), "old samples fade");
     }
 

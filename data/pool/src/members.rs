@@ -1,7 +1,7 @@
 //! Calls to the node of one device, and notifications of all nodes. The node's call starts before the function returns, unless it is a listing.
 
 use crate::pool::Shared;
-use crate::room::insist;
+use crate::space::insist;
 use crate::view::{Link, View};
 use lsm_block::store::{HeldShard, StoreError, StoreResult};
 use std::sync::Arc;

@@ -39,7 +39,7 @@ pub(crate) fn plan_set(
     }
     let key = |link: &Link| (link.journal_rank, score(volume, link, most_free[&link.journal_rank]));
     let order = |a: &(JournalRank, f64), b: &(JournalRank, f64)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1));
-    // One member costs no trip over the network, unless room is short there.
+    // One member costs no trip over the network, unless space is short there.
     let local = usable().filter(|link| link.is_local && link.free >= most_free[&link.journal_rank] / 2);
     let local = local.min_by(|a, b| order(&key(a), &key(b))).map(|link| link.device);
     let mut domains = BTreeMap::new();
@@ -85,7 +85,7 @@ pub(crate) fn preferred_domains(view: &View, full: &BTreeSet<DeviceId>) -> usize
 const CHOICES_UNDER_PRESSURE: usize = 8;
 
 /// A group for a segment: one of `among`, spread by hash. It has no full device if there is such a
-/// group, else the most room `left`.
+/// group, else the most space `left`.
 pub(crate) fn choose_pg(
     view: &View,
     among: &[u32],

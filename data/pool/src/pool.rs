@@ -9,8 +9,8 @@ use crate::garbage::{self, Garbage};
 use crate::helper::{self, Filled, Order};
 use crate::load::{self, HedgeBudget};
 use crate::put::Claim;
-use crate::room::Full;
 use crate::salvage::Salvages;
+use crate::space::Full;
 use crate::stand_ins::{self, Ledger};
 use crate::stats::{PoolStats, Stats};
 use crate::view::{JournalRank, PoolView, View};
@@ -18,7 +18,7 @@ use crate::{holes, members, plan, read, rows, seal, task};
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::original;
 use lsm_block::store::{
-    Cooling, CopyOf, GroupLoss, HeldShard, Holes, Home, Move, Need, NewMember, Permit, RowWriter, SegmentRead,
+    Cooling, CopyOf, GroupLoss, HeldShard, Holes, Home, Move, NewMember, Permit, PoolSpace, RowWriter, SegmentRead,
     SegmentStore, StoreError, StoreResult, WantedBy, Work,
 };
 use std::collections::BTreeSet;
@@ -142,7 +142,7 @@ impl Pool {
         // Another process may have met them first.
         let full = map.devices.iter().filter(|(_, device)| device.is_full).map(|(id, _)| *id);
         let newly_full: Vec<DeviceId> = full.filter(|id| shared.full.devices.lock().insert(*id)).collect();
-        shared.judge_room(&view);
+        shared.judge_space(&view);
         // Appends use the reserve of a disk that is known to be full, so no refusal would move their journals.
         let can_move = newly_full.iter().any(|id| view.link(*id).is_some()) && !shared.full.is_everywhere();
         *shared.view.write() = Arc::new(view);
@@ -150,9 +150,9 @@ impl Pool {
             shared.report_changes();
         }
         if !shared.full.devices.lock().is_empty() {
-            // While nobody writes, nobody else notices that there is room again.
+            // While nobody writes, nobody else notices that there is space again.
             let shared = Arc::clone(shared);
-            drop(shared.env.clone().spawn("room", async move { shared.look_for_room().await }));
+            drop(shared.env.clone().spawn("room", async move { shared.look_for_space().await }));
         }
         Ok(())
     }
@@ -230,7 +230,7 @@ impl Pool {
     }
 
     /// Fills holes, and looks after their stand-ins.
-    pub(crate) fn fill_for(
+    pub(crate) fn repair_for(
         &self,
         ledger: Arc<Ledger>,
         segment: SegmentName,
@@ -240,8 +240,8 @@ impl Pool {
         let (shared, offered) = (Arc::clone(&self.shared), background::offer(&self.shared, segment.volume));
         task::run_beside(&self.worker_for(segment), "fill holes", async move {
             let _offered = offered;
-            let left = helper::fill(Arc::clone(&shared), segment, bytes, holes.clone()).await?;
-            stand_ins::after_fill(&shared, &ledger, (segment, bytes), &holes.0, &left.0).await;
+            let left = helper::repair(Arc::clone(&shared), segment, bytes, holes.clone()).await?;
+            stand_ins::after_repair(&shared, &ledger, (segment, bytes), &holes.0, &left.0).await;
             Ok(shared.repairable(segment.pg, left))
         })
     }
@@ -305,8 +305,8 @@ impl Shared {
         self.config.news.changes.send_modify(|count| *count += 1);
     }
 
-    /// Draws the conclusion for a map; whoever can give room back is told if there is none.
-    pub(crate) fn judge_room(&self, view: &View) {
+    /// Draws the conclusion for a map; whoever can give space back is told if there is none.
+    pub(crate) fn judge_space(&self, view: &View) {
         if self.full.judge(view) {
             self.config.news.shortages.send_modify(|count| *count += 1);
         }
@@ -633,26 +633,26 @@ impl SegmentStore for Pool {
         self.shared.config.news.shortages.subscribe()
     }
 
-    fn makes_room(&self) -> bool {
-        self.shared.makes_room()
+    fn is_freeing_space(&self) -> bool {
+        self.shared.is_freeing_space()
     }
 
-    fn make_room(&self) -> Permit {
-        self.shared.make_room()
+    fn begin_freeing(&self) -> Permit {
+        self.shared.begin_freeing()
     }
 
-    fn turn(&self, work: Work) -> BoxFuture<'static, Permit> {
-        self.shared.background.turn(work)
+    fn admit(&self, work: Work) -> BoxFuture<'static, Permit> {
+        self.shared.background.admit(work)
     }
 
-    fn need(&self) -> BoxFuture<'static, Need> {
+    fn pool_space(&self) -> BoxFuture<'static, PoolSpace> {
         let shared = Arc::clone(&self.shared);
-        Box::pin(async move { shared.need().await })
+        Box::pin(async move { shared.pool_space().await })
     }
 
-    fn room(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_space(&self) -> BoxFuture<'static, ()> {
         let shared = Arc::clone(&self.shared);
-        Box::pin(async move { shared.room().await })
+        Box::pin(async move { shared.wait_for_space().await })
     }
 
     fn map_epoch(&self) -> Epoch {
@@ -660,7 +660,7 @@ impl SegmentStore for Pool {
     }
 
     fn is_backfilled_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool {
-        self.shared.view().positions_before(pg, index).iter().any(|link| link.device == device)
+        self.shared.view().former_holders(pg, index).iter().any(|link| link.device == device)
     }
 
     fn positions(&self, pg: PgId) -> Vec<Option<DeviceId>> {
@@ -680,12 +680,12 @@ impl SegmentStore for Pool {
         holes::survives(&self.shared, pg, holes)
     }
 
-    fn fills_at_once(&self) -> usize {
-        background::fills_at_once(&self.shared)
+    fn repairs_at_once(&self) -> usize {
+        background::repairs_at_once(&self.shared)
     }
 
-    fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
-        self.fill_for(Arc::default(), segment, segment_bytes, holes)
+    fn repair_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
+        self.repair_for(Arc::default(), segment, segment_bytes, holes)
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {

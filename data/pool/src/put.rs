@@ -2,7 +2,7 @@
 
 use crate::encode::Encoded;
 use crate::pool::Shared;
-use crate::room::insist;
+use crate::space::insist;
 use crate::view::View;
 use std::sync::Arc;
 use xsan_types::{SegmentName, ShardId, ShardIndex};
@@ -12,17 +12,17 @@ use xsan_wire::node::{NodeError, Priority, PutShard, Room};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PutFailure {
     /// No device, or one that is not up or does not answer.
-    Away,
+    Offline,
     /// Its device is full.
     NoSpace,
 }
 
-/// What a shard may do for its room.
+/// What a shard may do for its space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
     /// Leave the reserve alone: it is rebuilt.
     Repair(Priority),
-    /// Take of the copies' part of the reserve if no other room is left.
+    /// Take of the copies' part of the reserve if no other space is left.
     Copy {
         /// Space for a segment of this size must remain.
         unsealed_bytes: u64,
@@ -44,7 +44,7 @@ pub(crate) async fn put(
 ) -> Result<(), PutFailure> {
     let changes = shared.changes();
     let bytes: u64 = shard.data.iter().map(|piece| piece.len() as u64).sum();
-    let mut failure = PutFailure::Away;
+    let mut failure = PutFailure::Offline;
     for _ in 0..2 {
         let seen = *changes.borrow();
         let view = shared.view();
@@ -85,7 +85,7 @@ pub(crate) async fn put(
             }
             Err(error) => error,
         };
-        failure = if error == NodeError::NoSpace { PutFailure::NoSpace } else { PutFailure::Away };
+        failure = if error == NodeError::NoSpace { PutFailure::NoSpace } else { PutFailure::Offline };
         if let NodeError::StaleEpoch { current } = error {
             wait_for_epoch(&shared, current).await;
         } else if matches!(error, NodeError::Unavailable | NodeError::NoSpace) {

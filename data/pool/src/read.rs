@@ -6,7 +6,7 @@ use crate::load::InFlight;
 use crate::pool::Shared;
 use crate::repair;
 use crate::stand_ins::{self, Failed, Substitutes};
-use crate::view::{Places, View};
+use crate::view::{Holders, View};
 use futures::future::{Either, join_all, poll_immediate, select};
 use lsm_block::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::future::poll_fn;
@@ -55,10 +55,10 @@ impl Reading {
     }
 
     /// Whom to ask for the shard of a position, and under which id; `None`: none of them is up.
-    pub(crate) fn source(&self, index: usize) -> Option<(Places<'_>, ShardId)> {
+    pub(crate) fn source(&self, index: usize) -> Option<(Holders<'_>, ShardId)> {
         let (segment, position) = (self.segment, ShardIndex(index as u8));
         match self.substitutes.iter().find(|(of, ..)| *of == index) {
-            Some((_, holder, id)) => Some((Places::only(holder, self.view.map.epoch), *id)),
+            Some((_, holder, id)) => Some((Holders::only(holder, self.view.map.epoch), *id)),
             None => Some((self.view.readable(segment.pg, index)?, ShardId { segment, index: position })),
         }
     }
@@ -130,8 +130,8 @@ pub(crate) struct ShardRead {
 impl ShardRead {
     /// Asks the device of a position, or where the position was before it moved; `None`: none of them is up.
     pub(crate) fn start(reading: &Reading, index: usize, offset: u64, bytes: usize) -> Option<Self> {
-        let (places, shard) = reading.source(index)?;
-        let (shared, link) = (&reading.shared, places.first);
+        let (holders, shard) = reading.source(index)?;
+        let (shared, link) = (&reading.shared, holders.first);
         shared.stats.shard_reads.inc();
         shared.stats.shard_read_bytes.add(bytes as u64);
         // Background reads wait behind whole shards: their times say nothing of the device.
@@ -139,7 +139,7 @@ impl ShardRead {
         let started = (!is_bulk && link.load.is_sampled()).then(|| shared.env.now());
         let priority = shared.full.cleaning_priority();
         // A read has at most a segment's 64 MiB.
-        let answer = places.ask(move |link| match is_bulk {
+        let answer = holders.ask(move |link| match is_bulk {
             true => link.node.read_shard_with(link.device, shard, offset, bytes as u32, priority),
             false => link.node.read_shard(link.device, shard, offset, bytes as u32),
         });
@@ -180,14 +180,14 @@ pub(crate) enum Attempt {
     /// The device refused.
     Failed(NodeError),
     /// There is no device, or it is not up.
-    Away,
+    Offline,
     /// Not answered in the time its peers need.
     Late(ShardRead),
 }
 
 /// Waits for the first device for as long as its peers would need.
 async fn attempt(reading: &Reading, unit: &Unit, read: Option<ShardRead>) -> Attempt {
-    let Some(mut read) = read else { return Attempt::Away };
+    let Some(mut read) = read else { return Attempt::Offline };
     let shared = &*reading.shared;
     let answer = if read.load.is_late() {
         // Others wait for this device already: no use in waiting as well.
@@ -226,8 +226,8 @@ async fn settle(reading: &Reading, unit: &Unit, attempt: Attempt, have: &[Column
         Attempt::Wrong(buf) => Own::Wrong(buf),
         Attempt::Failed(NodeError::Corrupt) => Own::Unreadable,
         Attempt::Failed(NodeError::NotFound) => Own::Missing,
-        Attempt::Away if reading.view.is_hole(reading.segment.pg, unit.index) => Own::Missing,
-        Attempt::Failed(_) | Attempt::Away | Attempt::Late(_) => Own::Away,
+        Attempt::Offline if reading.view.is_hole(reading.segment.pg, unit.index) => Own::Missing,
+        Attempt::Failed(_) | Attempt::Offline | Attempt::Late(_) => Own::Offline,
     };
     degraded::rebuild(reading, unit, own, have).await
 }
@@ -236,7 +236,7 @@ async fn settle(reading: &Reading, unit: &Unit, attempt: Attempt, have: &[Column
 pub(crate) async fn read_unit(reading: &Reading, unit: &Unit, have: &[Column]) -> Result<Buf, StoreError> {
     let attempt = match start(reading, unit) {
         Some(mut read) => judge(unit, read.wait(&reading.shared).await),
-        None => Attempt::Away,
+        None => Attempt::Offline,
     };
     settle(reading, unit, attempt, have).await
 }
@@ -288,7 +288,7 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
         }
         (_, Ok(right)) => Ok(right),
         (Attempt::Failed(NodeError::Unavailable), failed) => failed,
-        // That error counts the late device as away. It has answered since.
+        // That error counts the late device as offline. It has answered since.
         (own, Err(_)) => settle(reading, unit, own, have).await,
     }
 }
@@ -408,7 +408,7 @@ fn read_one(reading: Reading, piece: Piece, bytes: usize, length: usize, check: 
     })
 }
 
-/// Counts reads for which something was away or damaged; late is counted as hedged.
+/// Counts reads for which something was offline or damaged; late is counted as hedged.
 fn count_degraded(reading: &Reading, attempt: Attempt) -> Attempt {
     if !matches!(attempt, Attempt::Good(_) | Attempt::Late(_)) {
         reading.shared.stats.degraded_reads.inc();
@@ -428,7 +428,7 @@ struct Place {
 fn cut(reading: &Reading, stripe: &Stripe, read: &SegmentRead) -> Result<(Vec<Unit>, Vec<Place>), StoreError> {
     let bytes = u64::from(read.length).next_multiple_of(BLOCK_BYTES).min(read.segment_bytes - read.offset);
     let pieces = stripe.map(read.offset, bytes).map_err(|_| StoreError::Internal)?;
-    let (mut units, mut places): (Vec<Unit>, Vec<Place>) = (Vec::new(), Vec::new());
+    let (mut units, mut holders): (Vec<Unit>, Vec<Place>) = (Vec::new(), Vec::new());
     let mut answer = 0usize;
     for piece in pieces {
         let length = piece.bytes as usize;
@@ -450,16 +450,16 @@ fn cut(reading: &Reading, stripe: &Stripe, read: &SegmentRead) -> Result<(Vec<Un
         if let (Check::Blocks(crcs), Check::Blocks(all)) = (&mut entry.check, &read.check) {
             crcs.extend_from_slice(&all[answer / BLOCK..(answer + length) / BLOCK]);
         }
-        places.push(Place { answer, unit, inside: entry.bytes, bytes: length });
+        holders.push(Place { answer, unit, inside: entry.bytes, bytes: length });
         entry.bytes += padded;
         answer += length;
     }
-    Ok((units, places))
+    Ok((units, holders))
 }
 
 /// A read of several units: all devices at once, then one buffer.
 fn read_many(reading: Reading, stripe: Stripe, read: SegmentRead) -> StoreResult<Buf> {
-    let (units, places) = match cut(&reading, &stripe, &read) {
+    let (units, holders) = match cut(&reading, &stripe, &read) {
         Ok(cut) => cut,
         Err(error) => return Box::pin(std::future::ready(Err(error))),
     };
@@ -468,8 +468,8 @@ fn read_many(reading: Reading, stripe: Stripe, read: SegmentRead) -> StoreResult
         let attempts = join_all(units.iter().zip(first).map(|(unit, first)| attempt(&reading, unit, first))).await;
         let bufs = Box::pin(complete_all(&reading, &units, attempts)).await?;
         let length = read.length as usize;
-        let mut answer = reading.shared.bufs.get(places.iter().map(|place| place.bytes).sum());
-        for place in &places {
+        let mut answer = reading.shared.bufs.get(holders.iter().map(|place| place.bytes).sum());
+        for place in &holders {
             let bytes = bufs.get(place.unit).and_then(|buf| buf.get(place.inside..place.inside + place.bytes));
             let bytes = bytes.ok_or(StoreError::Internal)?;
             answer[place.answer..place.answer + place.bytes].copy_from_slice(bytes);

@@ -27,13 +27,13 @@ fn rewrite(reading: &Reading, index: usize, offset: u64, data: Buf) {
     let shared = &reading.shared;
     let blocks = (data.len() / BLOCK) as u64;
     shared.stats.damaged_blocks.add(blocks);
-    let Some((places, shard)) = reading.source(index) else { return shared.stats.repairs_failed.add(blocks) };
+    let Some((holders, shard)) = reading.source(index) else { return shared.stats.repairs_failed.add(blocks) };
     let Ok(permit) = Arc::clone(&shared.repairs).try_acquire_owned() else {
         return shared.stats.repairs_failed.add(blocks);
     };
     let shared = Arc::clone(shared);
-    let device = places.first.device;
-    let repair = places.ask(move |link| link.node.repair_shard(link.device, shard, offset, data.clone()));
+    let device = holders.first.device;
+    let repair = holders.ask(move |link| link.node.repair_shard(link.device, shard, offset, data.clone()));
     reading.shared.env.spawn("repair", async move {
         match repair.await {
             Ok(()) => {

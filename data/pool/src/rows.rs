@@ -10,7 +10,7 @@
 use crate::encode::{Body, encode_row};
 use crate::hasher::ShardHasher;
 use crate::pool::Shared;
-use crate::room::insist;
+use crate::space::insist;
 use crate::task::{Pacer, is_worth_moving};
 use crate::view::Link;
 use futures::future::{FutureExt, join_all};

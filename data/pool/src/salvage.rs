@@ -55,14 +55,14 @@ struct Salvage<'a> {
 /// The salvages of one pool.
 pub(crate) struct Salvages {
     /// One at a time: each holds all shards of a segment.
-    pub(crate) turn: Semaphore,
+    pub(crate) permits: Semaphore,
     /// Hashes of the inputs of failed ones. Repair asks again and again, and a failure may take seconds.
     failures: Mutex<BTreeSet<[u8; 32]>>,
 }
 
 impl Salvages {
     pub(crate) fn new() -> Self {
-        Self { turn: Semaphore::new(1), failures: Mutex::default() }
+        Self { permits: Semaphore::new(1), failures: Mutex::default() }
     }
 
     /// As [`salvage`], unless the same has failed before.

@@ -29,7 +29,7 @@ pub(crate) async fn seal(
     let stripe = shared.stripe(length)?;
     let (k, width) = (stripe.k(), stripe.scheme().width());
     let is_queued = claim == Claim::Insisting && length >= QUEUED_BYTES_MIN && shared.full.is_everywhere();
-    let _turn = if is_queued { Some(shared.full.seal.lock().await) } else { None };
+    let _permit = if is_queued { Some(shared.full.seal.lock().await) } else { None };
     let shard_bytes = stripe.shard_bytes();
     let queued = backlog::admit(&shared, segment.pg, shard_bytes).await;
     let mut memory = shared.encode_memory(shard_bytes * width as u64).await;

@@ -15,12 +15,12 @@ const VERIFY_AGAIN_AFTER: Duration = Duration::from_secs(30);
 /// Has every reachable shard of the segment verified in the background: a wrong result does not show which source was damaged.
 pub(crate) fn verify(reading: &Reading) {
     let shared = &reading.shared;
-    for (places, shard) in (0..shared.scheme().width()).filter_map(|index| reading.source(index)) {
+    for (holders, shard) in (0..shared.scheme().width()).filter_map(|index| reading.source(index)) {
         let admit = |shards: &mut BTreeSet<ShardId>| shards.len() < SHARDS_MAX && shards.insert(shard);
         if !admit(&mut shared.suspects.lock()) {
             continue;
         }
-        let check = places.ask(move |link| link.node.verify_shard(link.device, shard));
+        let check = holders.ask(move |link| link.node.verify_shard(link.device, shard));
         let (env, suspects) = (shared.env.clone(), Arc::clone(&shared.suspects));
         drop(shared.env.spawn("suspect shard", async move {
             drop(check.await);

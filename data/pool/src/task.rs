@@ -9,9 +9,9 @@ use xsan_env::workers::LARGE_REQUEST_BYTES;
 use xsan_env::{Env, yield_now};
 
 /// Bytes copied, encoded or hashed between two yields: well below 100 us on any machine worth the name.
-const TURN_BYTES: usize = 256 << 10;
+const YIELD_BYTES: usize = 256 << 10;
 
-/// Lets other tasks run after every [`TURN_BYTES`] of work.
+/// Lets other tasks run after every [`YIELD_BYTES`] of work.
 #[derive(Default)]
 pub(crate) struct Pacer(usize);
 
@@ -19,7 +19,7 @@ impl Pacer {
     /// Counts work that was just done.
     pub(crate) async fn spend(&mut self, bytes: usize) {
         self.0 += bytes;
-        if self.0 >= TURN_BYTES {
+        if self.0 >= YIELD_BYTES {
             self.0 = 0;
             yield_now().await;
         }

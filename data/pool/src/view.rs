@@ -27,7 +27,7 @@ pub struct DeviceView {
     pub leaving: bool,
     /// Free bytes, roughly; 0 when unknown.
     pub free: u64,
-    /// Whether new data found no room on it when it was asked last.
+    /// Whether new data found no space on it when it was asked last.
     pub is_full: bool,
     /// Whether the pool's user runs on its node.
     pub is_local: bool,
@@ -51,9 +51,9 @@ pub struct PoolView {
     /// While data moves: where it was, the newest table first, each in the shape of `table`. Reads that find nothing at a position's device
     /// try these (P11).
     pub before: Vec<Vec<Vec<Option<DeviceId>>>>,
-    /// Group and index of the positions that have a place, present or past, which was given up.
+    /// Group and index of the positions that have a place, present or past, which was marked lost.
     pub given_up: BTreeSet<(u32, usize)>,
-    /// Devices that were given up. They are not in `devices`, and count as having nothing (docs/design/disks.md#giving-up).
+    /// Devices that were marked lost. They are not in `devices`, and count as having nothing (docs/design/disks.md#giving-up).
     pub lost: BTreeSet<DeviceId>,
     /// All devices of the pool, also those that hold no position.
     pub devices: BTreeMap<DeviceId, DeviceView>,
@@ -138,21 +138,21 @@ impl Link {
 }
 
 /// Where the shards of a position may be: its device, and while data moves those where it was.
-pub(crate) struct Places<'a> {
+pub(crate) struct Holders<'a> {
     /// Asked first; up.
     pub(crate) first: &'a Arc<Link>,
     /// Asked one after the other if that has nothing or is silent; up.
     others: Vec<&'a Arc<Link>>,
     /// There is another one, which is down.
-    other_is_away: bool,
+    other_is_offline: bool,
     /// Of the map that says so.
     epoch: Epoch,
 }
 
-impl<'a> Places<'a> {
+impl<'a> Holders<'a> {
     /// One device and no other.
     pub(crate) fn only(first: &'a Arc<Link>, epoch: Epoch) -> Self {
-        Self { first, others: Vec::new(), other_is_away: false, epoch }
+        Self { first, others: Vec::new(), other_is_offline: false, epoch }
     }
 
     /// Puts a question about a shard, to the first device at once. The answer is `NotFound` only if the shard is nowhere.
@@ -161,12 +161,12 @@ impl<'a> Places<'a> {
         question: impl Fn(&Link) -> NodeResult<T> + Send + Sync + 'static,
     ) -> NodeResult<T> {
         let answer = question(self.first);
-        if self.others.is_empty() && !self.other_is_away {
+        if self.others.is_empty() && !self.other_is_offline {
             return answer;
         }
         let first = Arc::clone(self.first);
         let others: Vec<Arc<Link>> = self.others.iter().map(|link| Arc::clone(link)).collect();
-        let (other_is_away, epoch) = (self.other_is_away, self.epoch);
+        let (other_is_offline, epoch) = (self.other_is_offline, self.epoch);
         Box::pin(async move {
             let answer = answer.await;
             let is_silent = matches!(answer, Err(NodeError::Unavailable));
@@ -186,7 +186,7 @@ impl<'a> Places<'a> {
             let answer = if is_silent { answer } else { question(&first).await };
             match (answer, newer) {
                 (Err(NodeError::NotFound), Some(current)) => Err(NodeError::StaleEpoch { current }),
-                (Err(NodeError::NotFound), None) if other_is_away => Err(NodeError::Unavailable),
+                (Err(NodeError::NotFound), None) if other_is_offline => Err(NodeError::Unavailable),
                 (answer, _) => answer,
             }
         })
@@ -321,7 +321,7 @@ impl View {
     }
 
     /// Where a position was before it moved, if it moves, the newest place first.
-    pub(crate) fn positions_before(&self, pg: PgId, index: usize) -> Vec<&Arc<Link>> {
+    pub(crate) fn former_holders(&self, pg: PgId, index: usize) -> Vec<&Arc<Link>> {
         let mut found: Vec<&Arc<Link>> = Vec::new();
         if pg.pool != self.pool || self.before.is_empty() {
             return found;
@@ -338,19 +338,19 @@ impl View {
     }
 
     /// The devices that may have a position's shards; nothing if none of them is up.
-    pub(crate) fn readable(&self, pg: PgId, index: usize) -> Option<Places<'_>> {
-        let (now, before) = (self.position(pg, index), self.positions_before(pg, index));
-        let other_is_away = now.into_iter().chain(before.iter().copied()).any(|link| !link.up);
+    pub(crate) fn readable(&self, pg: PgId, index: usize) -> Option<Holders<'_>> {
+        let (now, before) = (self.position(pg, index), self.former_holders(pg, index));
+        let other_is_offline = now.into_iter().chain(before.iter().copied()).any(|link| !link.up);
         let mut up = now.into_iter().chain(before).filter(|link| link.up);
-        Some(Places { first: up.next()?, others: up.collect(), other_is_away, epoch: self.map.epoch })
+        Some(Holders { first: up.next()?, others: up.collect(), other_is_offline, epoch: self.map.epoch })
     }
 
     /// Whether no device has the position, nor had it before: nobody who returns will bring its shards.
     pub(crate) fn is_hole(&self, pg: PgId, index: usize) -> bool {
-        pg.pool == self.pool && self.position(pg, index).is_none() && self.positions_before(pg, index).is_empty()
+        pg.pool == self.pool && self.position(pg, index).is_none() && self.former_holders(pg, index).is_empty()
     }
 
-    /// Whether the target of a position was given up, so that its shards have no place until the map changes.
+    /// Whether the target of a position was marked lost, so that its shards have no place until the map changes.
     pub(crate) fn has_lost_target(&self, pg: PgId, index: usize) -> bool {
         self.map.given_up.contains(&(self.row(pg), index)) && self.position(pg, index).is_none()
     }
@@ -361,7 +361,7 @@ impl View {
         slots.any(|&at| self.links.get(at as usize).is_some_and(|link| link.device == device))
     }
 
-    /// Whether all failure domains but one were given up. Nothing can have a second copy then (P3).
+    /// Whether all failure domains but one were marked lost. Nothing can have a second copy then (P3).
     pub(crate) fn has_one_domain_left(&self) -> bool {
         !self.map.lost.is_empty() && self.domains <= 1
     }

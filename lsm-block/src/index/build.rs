@@ -20,7 +20,7 @@ use xsan_env::yield_now;
 /// Leaves read at once when side by side ones are touched.
 const LEAVES_AHEAD: usize = 32;
 /// Items between two chances for other tasks.
-const ITEMS_PER_TURN: u32 = 2048;
+const ITEMS_PER_YIELD: u32 = 2048;
 /// Merged rows of one leaf that wait for the packer.
 const ROWS_MAX: usize = 4096;
 /// An entry counts at least this much against a budget.
@@ -83,7 +83,7 @@ impl<const N: usize> Packer<N> {
         Self { rows: Vec::new(), cut: 0, size: Size::default(), hot: false, page_bytes_max, out: Vec::new() }
     }
 
-    /// A page filled from a stream leaves room for columns that grow when its entries are overwritten.
+    /// A page filled from a stream leaves space for columns that grow when its entries are overwritten.
     fn fill_bytes(&self) -> usize {
         self.page_bytes_max / 16 * 15
     }
@@ -157,7 +157,7 @@ pub(super) struct Merger<'a, 'b> {
     /// By how many entries the run has grown that the overlay is laid over.
     added_entries: i64,
     page_bytes_max: usize,
-    turn: u32,
+    items: u32,
     written_bytes: u64,
     freed_bytes: u64,
     /// No entry written ends behind this block.
@@ -183,7 +183,7 @@ impl<'a, 'b> Merger<'a, 'b> {
             freed,
             victims,
             page_bytes_max,
-            turn: 0,
+            items: 0,
             budget: None,
             read_bytes: 0,
             added_entries: 0,
@@ -221,8 +221,8 @@ impl<'a, 'b> Merger<'a, 'b> {
         {
             self.overlay.stop();
         }
-        self.turn += 1;
-        if self.turn.is_multiple_of(ITEMS_PER_TURN) {
+        self.items += 1;
+        if self.items.is_multiple_of(ITEMS_PER_YIELD) {
             yield_now().await;
         }
         Ok(())

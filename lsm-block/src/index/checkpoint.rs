@@ -26,7 +26,7 @@ use xsan_env::yield_now;
 use xsan_types::{BlockRange, CheckpointRef, Lba, SegmentName, Version};
 
 /// Items between two chances for other tasks.
-const ITEMS_PER_TURN: usize = 1024;
+const ITEMS_PER_YIELD: usize = 1024;
 
 /// A built checkpoint that waits for the register.
 pub(super) struct Built {
@@ -91,7 +91,7 @@ impl Index {
         if !state.damage.is_empty() {
             return Plan::least(delta, roots);
         }
-        let compacts = !state.is_compaction_futile || !delta.is_empty() || upkeep == Upkeep::Room;
+        let compacts = !state.is_compaction_futile || !delta.is_empty() || upkeep == Upkeep::Space;
         let planner = Planner {
             policy: &self.policy,
             roots,
@@ -189,7 +189,7 @@ impl Index {
     pub(crate) fn evict_replaced(&self) -> impl Future<Output = ()> + use<> {
         let (cache, replaced) = (Arc::clone(&self.cache), std::mem::take(&mut self.state().replaced));
         async move {
-            for keys in replaced.chunks(ITEMS_PER_TURN) {
+            for keys in replaced.chunks(ITEMS_PER_YIELD) {
                 keys.iter().for_each(|key| cache.remove(*key));
                 yield_now().await;
             }
@@ -381,8 +381,8 @@ impl Index {
         if frozen.oldest_data.is_none_or(|oldest| oldest > roots.horizon()) {
             return Ok(stale);
         }
-        for (turn, lba) in Sorted::of(frozen.blocks()).await.enumerate() {
-            if turn % ITEMS_PER_TURN == ITEMS_PER_TURN - 1 {
+        for (done, lba) in Sorted::of(frozen.blocks()).await.enumerate() {
+            if done % ITEMS_PER_YIELD == ITEMS_PER_YIELD - 1 {
                 yield_now().await;
             }
             let Some((copied, _)) = frozen.get(lba).filter(|(version, _)| *version <= roots.horizon()) else {

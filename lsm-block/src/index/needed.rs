@@ -11,7 +11,7 @@ use xsan_env::yield_now;
 use xsan_types::{BlockRange, CheckpointRef, Lba};
 
 /// Look-ups between two chances for other tasks.
-const LOOKUPS_PER_TURN: usize = 256;
+const LOOKUPS_PER_YIELD: usize = 256;
 
 /// Whether a bitmap shows nearly all the garbage that merges have found in its segment since.
 fn is_current(bitmap: &Bitmap, line: &Line) -> bool {
@@ -104,7 +104,7 @@ impl Index {
         let mut reads = 0;
         let (pages, roots) = self.open_root(checkpoint).await?;
         let address = |at: usize| blocks[at].0.0;
-        for (turn, run) in wanted.chunk_by(|a, b| address(*b) - address(*a) <= 1).enumerate() {
+        for (done, run) in wanted.chunk_by(|a, b| address(*b) - address(*a) <= 1).enumerate() {
             let (start, end) = (address(run[0]), address(run[run.len() - 1]) + 1);
             let mut found = vec![Found::Hole; (end - start) as usize];
             reads += lookup_trees(&pages, &roots, &[(start, end)], BlockRange::between(start, end), &mut found).await?;
@@ -114,7 +114,7 @@ impl Index {
                 needed[at] =
                     matches!(entry, Found::Data { place, .. } if (place.number, place.position) == (number, position));
             }
-            if turn % LOOKUPS_PER_TURN == LOOKUPS_PER_TURN - 1 {
+            if done % LOOKUPS_PER_YIELD == LOOKUPS_PER_YIELD - 1 {
                 yield_now().await;
             }
         }

@@ -51,8 +51,8 @@ pub enum Upkeep {
     /// Whatever is due.
     #[default]
     Due,
-    /// The same, and more of what runs hide is let go of: room is short.
-    Room,
+    /// The same, and more of what runs hide is let go of: space is short.
+    Space,
     /// Nothing that can wait for the next checkpoint, because a guest waits for this one. It costs what is new, not what the
     /// volume holds.
     Later,
@@ -194,7 +194,7 @@ impl Planner<'_> {
         // However few entries they are, what zeroed ranges cover counts as live until they are in the base.
         let is_wanted = upkeep == Upkeep::All
             || zeroed_blocks > 0 && rewrite / BLOCK_BYTES <= zeroed_blocks
-            || upkeep == Upkeep::Room
+            || upkeep == Upkeep::Space
                 && self.frees_by_merging
                 && new_bytes >= base.page_bytes / policy.runs_divisor_short;
         let is_cheap = rewrite <= policy.rewrite_bytes_free.max(policy.rewrite_factor * new_bytes)
@@ -202,8 +202,8 @@ impl Planner<'_> {
         let as_run =
             Plan { runs: self.absorbed(runs, delta_bytes).max(Plan::least(delta, roots).runs), ..Plan::default() };
         if !is_large {
-            let victims = self.victims(upkeep == Upkeep::Room, moved_max);
-            let is_due = is_wanted || is_cheap || upkeep == Upkeep::Room || self.prepares_pin || !victims.is_empty();
+            let victims = self.victims(upkeep == Upkeep::Space, moved_max);
+            let is_due = is_wanted || is_cheap || upkeep == Upkeep::Space || self.prepares_pin || !victims.is_empty();
             return if is_due { Plan { victims, ..all } } else { as_run };
         }
         let drains_all = is_wanted && new_bytes > 0 && !roots.is_draining();
@@ -230,7 +230,7 @@ impl Planner<'_> {
             return plan;
         }
         let merge = self.next_merge(plan.runs);
-        let victims = self.victims(self.upkeep == Upkeep::Room && merge.is_none(), self.policy.step_bytes);
+        let victims = self.victims(self.upkeep == Upkeep::Space && merge.is_none(), self.policy.step_bytes);
         match victims.is_empty() || self.policy.is_congested(self.roots) {
             true => Plan { step: merge.map(Step::Merge), ..plan },
             false => Plan { step: Some(Step::Compact), victims, ..plan },

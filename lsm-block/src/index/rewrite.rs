@@ -27,7 +27,7 @@ pub(super) struct Rewriter<'a, 'b> {
     /// The first blocks of all pages in the victims. `None`: every inner page is searched for pointers to them.
     keys: Option<BTreeSet<u64>>,
     /// Segments that an earlier checkpoint has handled, and that still fail. One failed read each is enough.
-    given_up: BTreeSet<u64>,
+    unreadable: BTreeSet<u64>,
     page_bytes_max: usize,
     /// Bytes of replaced pages, by segment.
     freed: &'a mut BTreeMap<u64, u64>,
@@ -44,8 +44,8 @@ impl<'a, 'b> Rewriter<'a, 'b> {
         page_bytes_max: usize,
         freed: &'a mut BTreeMap<u64, u64>,
     ) -> Self {
-        let (victims, keys, given_up) = Default::default();
-        Self { pages, roots, writer, damage, victims, keys, given_up, page_bytes_max, freed, tree_bytes: 0 }
+        let (victims, keys, unreadable) = Default::default();
+        Self { pages, roots, writer, damage, victims, keys, unreadable, page_bytes_max, freed, tree_bytes: 0 }
     }
 
     /// Chooses the segments that [`Self::tree`] empties. It reads them if that is less than all inner pages.
@@ -173,12 +173,12 @@ impl<'a, 'b> Rewriter<'a, 'b> {
         if self.damage.is_empty() {
             return self.pages.tree_page(&self.roots.segments, at, level).await.map(Some);
         }
-        if self.given_up.contains(&at.number) && self.pages.cached(at, &Held::new()).is_none() {
+        if self.unreadable.contains(&at.number) && self.pages.cached(at, &Held::new()).is_none() {
             return Ok(None);
         }
         let page = self.pages.tree_page(&self.roots.segments, at, level).await.ok();
         if page.is_none() && self.victims.contains(&at.number) && !self.damage.is_pending(at.number) {
-            self.given_up.insert(at.number);
+            self.unreadable.insert(at.number);
         }
         Ok(page)
     }

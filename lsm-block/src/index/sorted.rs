@@ -6,7 +6,7 @@ use std::collections::binary_heap::PeekMut;
 use xsan_env::yield_now;
 
 /// Blocks that are sorted between two chances for other tasks.
-const BLOCKS_PER_TURN: usize = 8192;
+const BLOCKS_PER_YIELD: usize = 8192;
 
 /// Sorted parts, merged as they are read.
 #[derive(Default)]
@@ -20,8 +20,8 @@ impl Sorted {
     pub async fn of(mut blocks: impl Iterator<Item = u64>) -> Self {
         let mut sorted = Self::default();
         loop {
-            let mut part: Vec<u64> = blocks.by_ref().take(BLOCKS_PER_TURN).collect();
-            let is_last = part.len() < BLOCKS_PER_TURN;
+            let mut part: Vec<u64> = blocks.by_ref().take(BLOCKS_PER_YIELD).collect();
+            let is_last = part.len() < BLOCKS_PER_YIELD;
             part.sort_unstable();
             let mut part = part.into_iter();
             sorted.heads.extend(part.next().map(|block| Reverse((block, sorted.parts.len()))));
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn any_number_of_blocks_is_sorted_and_other_tasks_have_turns_meanwhile() {
-        for count in [0, 1, BLOCKS_PER_TURN - 1, BLOCKS_PER_TURN, 5 * BLOCKS_PER_TURN + 7] {
+        for count in [0, 1, BLOCKS_PER_YIELD - 1, BLOCKS_PER_YIELD, 5 * BLOCKS_PER_YIELD + 7] {
             let mut blocks: Vec<u64> = (0..count as u64).map(mix).collect();
             let (mut sorting, mut turns) = (Box::pin(Sorted::of(blocks.clone().into_iter())), 0);
             let sorted = loop {
@@ -67,7 +67,7 @@ mod tests {
             };
             blocks.sort_unstable();
             assert!(sorted.eq(blocks), "{count} blocks");
-            assert_eq!(turns, count / BLOCKS_PER_TURN);
+            assert_eq!(turns, count / BLOCKS_PER_YIELD);
         }
     }
 }

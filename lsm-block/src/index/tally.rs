@@ -17,7 +17,7 @@ const WINDOW_BLOCKS: u64 = 4096;
 /// So many zeroed blocks take as long as an entry.
 const ZEROES_PER_ENTRY: u64 = 16;
 /// Entries between two chances for other tasks.
-const ENTRIES_PER_TURN: u64 = 4096;
+const ENTRIES_PER_YIELD: u64 = 4096;
 
 /// By the number of a segment: the count, and for some a bitmap of the positions.
 pub(super) struct Tally(HashMap<u64, (u32, Vec<u64>), FixedState>);
@@ -111,7 +111,7 @@ impl Tally {
             for tree in &mut trees {
                 passed += self.add_window(tree, &mut window).await?;
             }
-            if before / ENTRIES_PER_TURN < passed / ENTRIES_PER_TURN {
+            if before / ENTRIES_PER_YIELD < passed / ENTRIES_PER_YIELD {
                 yield_now().await;
             }
         }

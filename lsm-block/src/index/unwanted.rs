@@ -68,7 +68,7 @@ impl Index {
         first_of(lines.filter(|line| !skipped.contains(&line.number)), bytes_max)
     }
 
-    /// The same where room is short: only segments whose copy takes less room, and whose room comes back with it.
+    /// The same where space is short: only segments whose copy takes less space, and whose space comes back with it.
     /// `is_dearer` says of a pool whether data takes more there.
     pub fn saving(&self, skipped: &BTreeSet<u64>, bytes_max: u64, is_dearer: impl Fn(PoolId) -> bool) -> Vec<u64> {
         let state = self.state();

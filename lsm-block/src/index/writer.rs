@@ -74,12 +74,12 @@ impl<'a> Writer<'a> {
         let at = open.bytes();
         let (mut rest, mut padded) = (bytes, bytes.len().next_multiple_of(PAGE_ALIGN as usize));
         while padded > 0 {
-            let room = (PIECE_BYTES - open.used).min(padded);
-            let data = room.min(rest.len());
+            let step = (PIECE_BYTES - open.used).min(padded);
+            let data = step.min(rest.len());
             open.piece[open.used..open.used + data].copy_from_slice(&rest[..data]);
             rest = &rest[data..];
-            open.used += room;
-            padded -= room;
+            open.used += step;
+            padded -= step;
             if open.used == PIECE_BYTES {
                 let piece = std::mem::replace(&mut open.piece, BufMut::heap(PIECE_BYTES));
                 open.full.push(piece.freeze());

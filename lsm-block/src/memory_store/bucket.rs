@@ -1,4 +1,4 @@
-//! The bucket of a [`super::MemoryStore`]: whole segments, and a server that may be away (docs/design/object-storage.md#cold-tier).
+//! The bucket of a [`super::MemoryStore`]: whole segments, and a server that may be offline (docs/design/object-storage.md#cold-tier).
 
 use super::MemoryStore;
 use super::devices::State;
@@ -11,7 +11,7 @@ use xsan_types::SegmentName;
 pub(super) struct Bucket {
     pub(super) cooling: Cooling,
     objects: BTreeMap<SegmentName, Buf>,
-    is_away: bool,
+    is_offline: bool,
     is_hung: bool,
 }
 
@@ -21,7 +21,7 @@ impl Bucket {
     }
 
     fn answers(&self) -> Result<(), StoreError> {
-        if self.is_away { Err(StoreError::Bucket { reason: "nobody answers".to_owned() }) } else { Ok(()) }
+        if self.is_offline { Err(StoreError::Bucket { reason: "nobody answers".to_owned() }) } else { Ok(()) }
     }
 
     pub(super) fn read(&self, read: &SegmentRead) -> Result<Option<Buf>, StoreError> {
@@ -44,7 +44,7 @@ impl Bucket {
 
     pub(super) fn delete(&mut self, name: SegmentName) {
         // Else it is found when the volume is opened the next time.
-        if !self.is_away {
+        if !self.is_offline {
             self.objects.remove(&name);
         }
     }
@@ -77,8 +77,8 @@ impl MemoryStore {
     }
 
     /// The bucket's server does not answer, or does so again.
-    pub fn set_bucket_away(&self, is_away: bool) {
-        self.state().bucket.is_away = is_away;
+    pub fn set_bucket_offline(&self, is_offline: bool) {
+        self.state().bucket.is_offline = is_offline;
     }
 
     /// From now on, reads of blocks that the bucket has never end. Footers are still read, as if from a cache.

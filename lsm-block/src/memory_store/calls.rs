@@ -1,10 +1,10 @@
 //! The calls that the engine makes to a store in memory.
 
-use super::{MemoryStore, NEED_DIVISOR, concat, rows};
+use super::{MemoryStore, SHORTAGE_DIVISOR, concat, rows};
 use crate::segment::Band;
 use crate::store::{
-    Check, Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
-    StoreError, StoreResult, Work,
+    Check, Cooling, GroupLoss, HeldShard, Holes, Home, NewMember, Permit, PoolSpace, RowWriter, SegmentRead,
+    SegmentStore, StoreError, StoreResult, Work,
 };
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
@@ -187,7 +187,7 @@ impl SegmentStore for MemoryStore {
                 state.check_garbage(name);
                 state.delete(name);
             }
-            store.0.room.send_modify(|_| {});
+            store.0.limit.send_modify(|_| {});
             Ok(())
         })
     }
@@ -196,7 +196,7 @@ impl SegmentStore for MemoryStore {
         let store = self.clone();
         self.call(None, move |state| {
             segments.into_iter().for_each(|name| state.delete(name));
-            store.0.room.send_modify(|_| {});
+            store.0.limit.send_modify(|_| {});
             Ok(())
         })
     }
@@ -228,39 +228,42 @@ impl SegmentStore for MemoryStore {
     }
 
     fn is_full(&self) -> bool {
-        let room = *self.0.room.borrow();
-        room < usize::MAX && self.used() >= room
+        let limit = *self.0.limit.borrow();
+        limit < usize::MAX && self.used() >= limit
     }
 
     fn shortages(&self) -> watch::Receiver<u64> {
         self.0.shortages.subscribe()
     }
 
-    fn makes_room(&self) -> bool {
+    fn is_freeing_space(&self) -> bool {
         false
     }
 
-    fn make_room(&self) -> Permit {
+    fn begin_freeing(&self) -> Permit {
         Box::new(())
     }
 
-    fn turn(&self, _: Work) -> BoxFuture<'static, Permit> {
+    fn admit(&self, _: Work) -> BoxFuture<'static, Permit> {
         Box::pin(async { Box::new(()) as Permit })
     }
 
-    fn need(&self) -> BoxFuture<'static, Need> {
-        let (room, used) = (*self.0.room.borrow(), self.used());
-        let part = 1.0 - room.saturating_sub(used) as f64 / (room as f64 / NEED_DIVISOR);
-        let (part, spare_bytes, taken) = (part.max(0.0), room.saturating_sub(used) as u64, used as f64 / room as f64);
+    fn pool_space(&self) -> BoxFuture<'static, PoolSpace> {
+        let (limit, used) = (*self.0.limit.borrow(), self.used());
+        let shortage = 1.0 - limit.saturating_sub(used) as f64 / (limit as f64 / SHORTAGE_DIVISOR);
+        let (shortage, spare_bytes, taken) =
+            (shortage.max(0.0), limit.saturating_sub(used) as u64, used as f64 / limit as f64);
         let has_pressure = self.state().test.has_pressure;
-        let (pressure, spare_bytes) = if has_pressure { (1.0, 0) } else { (part, spare_bytes) };
+        let (pressure, spare_bytes) = if has_pressure { (1.0, 0) } else { (shortage, spare_bytes) };
         // There is no end of the reserve here.
-        Box::pin(async move { Need { part, pressure, spare_bytes, taken, copy_bytes: u64::MAX, ..Need::default() } })
+        Box::pin(async move {
+            PoolSpace { shortage, pressure, spare_bytes, taken, copy_bytes: u64::MAX, ..PoolSpace::default() }
+        })
     }
 
-    fn room(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_space(&self) -> BoxFuture<'static, ()> {
         let store = self.clone();
-        let mut changes = self.0.room.subscribe();
+        let mut changes = self.0.limit.subscribe();
         Box::pin(async move { while store.is_full() && changes.changed().await.is_ok() {} })
     }
 
@@ -308,12 +311,12 @@ impl SegmentStore for MemoryStore {
         (0..).zip(state.positions(pg.index)).filter(is_there).count().saturating_sub(state.scheme.k())
     }
 
-    fn fills_at_once(&self) -> usize {
+    fn repairs_at_once(&self) -> usize {
         4
     }
 
-    fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
-        self.call(None, move |state| state.fill_holes(segment, segment_bytes, &holes))
+    fn repair_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
+        self.call(None, move |state| state.repair_holes(segment, segment_bytes, &holes))
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {

@@ -464,13 +464,13 @@ impl State {
         Ok(Holes(down.into_iter().filter(|shard| !sealed.shards.contains(shard)).collect()))
     }
 
-    pub(super) fn fill_holes(
+    pub(super) fn repair_holes(
         &mut self,
         segment: SegmentName,
         segment_bytes: u64,
         holes: &Holes,
     ) -> Result<Holes, StoreError> {
-        self.test.fills += 1;
+        self.test.repairs += 1;
         let sealed = self.segments.get(&segment).ok_or(StoreError::Corrupt { segment, offset: 0 })?;
         assert_eq!(sealed.body.len() as u64, segment_bytes, "{segment} has another length");
         if sealed.shards.len() < self.scheme.k() {
@@ -479,7 +479,7 @@ impl State {
         }
         self.enough(self.shards_up(segment, sealed))?;
         let left = self.fill(segment, &holes.0)?;
-        self.test.filled.extend(left.0.is_empty().then_some(segment));
+        self.test.repaired.extend(left.0.is_empty().then_some(segment));
         Ok(left)
     }
 

@@ -111,7 +111,7 @@ fn a_segment_is_read_from_any_k_devices_and_holes_are_filled() {
     store.start(DeviceId(6));
     assert_eq!(now(store.read(good())).unwrap_err(), StoreError::TooFew { found: 3, needed: 4 });
     store.start(DeviceId(1));
-    assert_eq!(now(store.fill_holes(name(1), 8192, holes)), Ok(Holes::default()));
+    assert_eq!(now(store.repair_holes(name(1), 8192, holes)), Ok(Holes::default()));
     store.lose(DeviceId(1));
     assert_eq!(&*now(store.read(good())).unwrap(), &[2; 4096]);
     now(store.delete(vec![name(1)])).unwrap();
@@ -169,9 +169,9 @@ fn planned_faults_hit_the_call_they_are_planned_for() {
     store.plan(0, Fault::Refuse);
     store.plan(1, Fault::LoseAnswer);
     store.plan(2, Fault::Stall);
-    let away = StoreError::Unavailable { device: at.device };
-    assert_eq!(now(store.append(at, name(1), 0, block(1), false)), Err(away.clone()));
-    assert_eq!(now(store.append(at, name(1), 0, block(1), false)), Err(away));
+    let offline = StoreError::Unavailable { device: at.device };
+    assert_eq!(now(store.append(at, name(1), 0, block(1), false)), Err(offline.clone()));
+    assert_eq!(now(store.append(at, name(1), 0, block(1), false)), Err(offline));
     let mut stalled = store.append(at, name(1), 4096, block(1), false);
     assert!((&mut stalled).now_or_never().is_none());
     assert_eq!(

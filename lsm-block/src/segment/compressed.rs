@@ -21,7 +21,7 @@ pub const TABLE_BLOCKS: u32 = ((PAYLOAD - TABLE_HEADER) / 4 - 1) as u32;
 /// Blocks that are tried before all are.
 const SAMPLES: usize = 64;
 
-/// Room for what LZ4 makes of any block.
+/// Space for what LZ4 makes of any block.
 type Scratch = [u8; lz4_flex::block::get_maximum_output_size(BLOCK)];
 
 /// What compression has to save of a segment.

@@ -12,7 +12,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange};
 /// Compressed sizes are compared in these units, so that a few bytes do not decide.
 const UNIT_BYTES: usize = 128;
 /// Blocks that are compressed between two chances for other tasks.
-const BLOCKS_PER_TURN: u64 = 64;
+const BLOCKS_PER_YIELD: u64 = 64;
 
 impl Volume {
     /// The bytes that a write within the volume would add to its needed data. Unless it `compares_sizes`, which compresses the data,
@@ -51,7 +51,7 @@ impl Volume {
             };
             added += new.next_multiple_of(UNIT_BYTES);
             freed += old.next_multiple_of(UNIT_BYTES);
-            if block.is_multiple_of(BLOCKS_PER_TURN) {
+            if block.is_multiple_of(BLOCKS_PER_YIELD) {
                 yield_now().await;
             }
         }

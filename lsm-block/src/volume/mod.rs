@@ -97,7 +97,7 @@ pub struct Tuning {
     /// Appends in flight before the next batch waits (and grows).
     pub batches_in_flight: usize,
     /// For so long bands or the journal are tried, to see which is faster (docs/design/writes.md#rows-and-bands).
-    pub way_turn: Duration,
+    pub path_trial: Duration,
     /// The write paths in use.
     pub write_paths: WritePaths,
     /// Segments being sealed before writes wait.
@@ -130,7 +130,7 @@ impl Default for Tuning {
         Self {
             segment_bytes: crate::segment::SEGMENT_BYTES,
             batches_in_flight: 3,
-            way_turn: Duration::from_millis(200),
+            path_trial: Duration::from_millis(200),
             write_paths: WritePaths::default(),
             seals_in_flight: 2,
             io_timeout: Duration::from_secs(60),
@@ -344,7 +344,7 @@ impl Volume {
     }
 
     /// Reads the blocks of a range, and answers the bytes of those that are lost, in order.
-    /// It fails rather than waits if a host that is away may have one of them.
+    /// It fails rather than waits if a host that is offline may have one of them.
     pub fn unreadable(&self, offset: u64, length: u64) -> Outcome<Vec<Range<u64>>> {
         if let Err(error) = self.check(offset, length) {
             return Box::pin(async move { Err(error) });
@@ -384,7 +384,7 @@ impl Volume {
     /// Writes a checkpoint after which [`Volume::live_bytes`] is exact, but for what changes meanwhile. One that runs already ends first.
     pub fn count_live(&self) -> Outcome<()> {
         let shared = Arc::clone(&self.shared);
-        let checkpoint = shared.submit(Operation::Checkpoint(Upkeep::Room));
+        let checkpoint = shared.submit(Operation::Checkpoint(Upkeep::Space));
         Box::pin(async move {
             checkpoint.await?;
             // The scan outlasts a caller that gives up, whose next attempt then finds the result.

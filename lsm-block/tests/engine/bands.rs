@@ -16,7 +16,7 @@ const WRITES: u64 = 203;
 
 /// The journal never gets a turn.
 fn tuning() -> Tuning {
-    Tuning { way_turn: Duration::from_secs(3600), ..Rig::tuning() }
+    Tuning { path_trial: Duration::from_secs(3600), ..Rig::tuning() }
 }
 
 fn rig(env: &Env, scheme: Scheme) -> Rig {

@@ -71,7 +71,7 @@ fn a_volume_that_is_overwritten_at_random_never_fills_a_pool_that_is_a_quarter_l
         let rig = rig(&env);
         let volume = rig.open_tuned(tuning()).await;
         let mut stamps = fill(&volume).await;
-        rig.store.set_room(SIZE as usize * 5 / 4 + (2 << 20));
+        rig.store.set_space_limit(SIZE as usize * 5 / 4 + (2 << 20));
         let mut dice = Random::new(7);
         for written in 0..BLOCKS * 12 {
             let (block, stamp) = (dice.below(BLOCKS), 1 + dice.below(250) as u8);
@@ -173,7 +173,7 @@ fn a_guest_that_writes_little_gets_room_for_a_burst_in_a_nearly_full_pool() {
         }
         volume.checkpoint().await.expect("a checkpoint");
         let room = rig.store.used() * 100 / 93;
-        rig.store.set_room(room);
+        rig.store.set_space_limit(room);
         // It is never idle.
         for _ in 0..30 {
             write(&volume, 1, 2).await.expect("a write");
@@ -241,7 +241,7 @@ fn a_quiet_volume_gives_up_what_is_dead_when_its_pool_is_full() {
         env.sleep(Duration::from_secs(300)).await;
         assert_eq!(volume.status().counters.copied_blocks, 0, "there is plenty of room");
         let room = rig.store.used() * 24 / 25;
-        rig.store.set_room(room);
+        rig.store.set_space_limit(room);
         env.sleep(Duration::from_secs(60)).await;
         let used = rig.store.used();
         assert!(used < room, "{used} bytes where there is room for {room}");

@@ -60,17 +60,17 @@ fn a_volume_of_which_nine_tenths_are_in_a_bucket_gives_every_byte_back() {
 fn a_segment_in_the_bucket_is_repaired_until_a_checkpoint_calls_it_cold() {
     in_jumping_time(async |env| {
         let (rig, volume) = full_volume(&env).await;
-        rig.store.set_bucket_away(true);
+        rig.store.set_bucket_offline(true);
         env.sleep(AFTER * 3).await;
         rig.registers.set_down(true);
-        rig.store.set_bucket_away(false);
+        rig.store.set_bucket_offline(false);
         env.sleep(AFTER).await;
         let stored = rig.store.objects();
         assert!(!stored.is_empty());
 
         rig.store.lose_position(ShardIndex(0));
         env.sleep(Duration::from_secs(60)).await;
-        let filled = rig.store.filled();
+        let filled = rig.store.repaired();
         assert!(stored.iter().all(|name| filled.contains(name)), "of {stored:?} only {filled:?}");
 
         // With too little left nothing is filled, and the volume says so.
@@ -106,7 +106,7 @@ fn what_is_read_again_is_on_devices_again_and_nothing_else() {
 fn reads_wait_for_a_bucket_that_is_away_say_why_and_go_on() {
     in_jumping_time(async |env| {
         let (rig, volume, _) = cold_volume(&env).await;
-        rig.store.set_bucket_away(true);
+        rig.store.set_bucket_offline(true);
         let mut read = volume.read(0, BLOCK_BYTES);
         assert!(env.timeout(Duration::from_secs(600), &mut read).await.is_none(), "it waits");
         let Health::Waiting { reason, .. } = volume.status().health else { panic!("{:?}", volume.status().health) };
@@ -114,7 +114,7 @@ fn reads_wait_for_a_bucket_that_is_away_say_why_and_go_on() {
         // What is not cold is as quick as ever.
         let written = volume.write(SIZE / 2, Buf::copied(&[7; 4096]), false);
         env.timeout(Duration::from_secs(1), written).await.expect("at once").expect("a write");
-        rig.store.set_bucket_away(false);
+        rig.store.set_bucket_offline(false);
         env.timeout(Duration::from_secs(5), read).await.expect("it goes on").expect("a read");
         assert_eq!(volume.status().health, Health::Serving);
     });

@@ -267,7 +267,7 @@ fn only_guest_io_needs_the_key_and_a_missing_or_wrong_one_loses_nothing() {
         assert!(is_missing(volume.zero(512, 512, false).await));
 
         rig.store.lose_position(ShardIndex(1));
-        rig.until(&volume, |status| rig.store.fills() > 0 && status.segments_with_holes == 0).await;
+        rig.until(&volume, |status| rig.store.repairs() > 0 && status.segments_with_holes == 0).await;
         let mut image = image();
         for at in (0..BLOCKS).step_by(3) {
             volume.trim(at * BLOCK_BYTES, BLOCK_BYTES, false).await.expect("a trim");
@@ -354,7 +354,7 @@ fn a_plain_object_that_outlives_the_conversion_is_reported_until_it_is_deleted()
         until(&env, "the deletion is repeated", async || is_clean(&volume).await).await;
         assert!(!rig.store.objects().contains(&name));
 
-        rig.store.set_bucket_away(true);
+        rig.store.set_bucket_offline(true);
         assert!(volume.check_cold_garbage().await, "a bucket that cannot be listed may have plain objects");
     });
 }

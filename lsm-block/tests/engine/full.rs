@@ -29,7 +29,7 @@ async fn reads(volume: &Volume, at: u64, byte: u8) {
 /// A volume that has filled its pool: what was written, and how much.
 async fn filled(rig: &Rig) -> (Arc<Volume>, u64) {
     let volume = rig.open().await;
-    rig.store.set_room(3 << 20);
+    rig.store.set_space_limit(3 << 20);
     let mut written = 0;
     while write(&volume, written, 7).await.is_ok() {
         written += MIB;
@@ -44,7 +44,7 @@ fn what_is_overwritten_makes_room_for_what_comes() {
     in_jumping_time(async |env| {
         let rig = rig(&env);
         let volume = rig.open().await;
-        rig.store.set_room(6 << 20);
+        rig.store.set_space_limit(6 << 20);
         for round in 0..40 {
             write(&volume, 0, round).await.unwrap_or_else(|error| panic!("round {round}: {error}"));
         }
@@ -80,11 +80,11 @@ fn a_write_that_waits_goes_on_when_somebody_else_makes_room() {
         let rig = rig(&env);
         let (volume, written) = filled(&rig).await;
         let waits = write(&volume, written, 8);
-        let makes_room = async {
+        let is_freeing_space = async {
             env.sleep(Duration::from_millis(500)).await;
-            rig.store.set_room(usize::MAX);
+            rig.store.set_space_limit(usize::MAX);
         };
-        let (result, ()) = futures::join!(waits, makes_room);
+        let (result, ()) = futures::join!(waits, is_freeing_space);
         result.expect("there is room");
         reads(&volume, written, 8).await;
     });
@@ -146,7 +146,7 @@ fn a_write_that_waits_for_room_shows_before_it_is_refused() {
     in_jumping_time(async |env| {
         let rig = rig(&env);
         let volume = rig.open().await;
-        rig.store.set_room(0);
+        rig.store.set_space_limit(0);
         let mut waits = Box::pin(write(&volume, 0, 8));
         assert!(env.timeout(Duration::from_secs(3), &mut waits).await.is_none(), "it waits for room");
         assert!(matches!(&volume.status().health, Health::Waiting { reason, .. } if reason.contains("is full")));

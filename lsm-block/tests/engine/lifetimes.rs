@@ -28,7 +28,7 @@ async fn write_mixed(rig: &Rig, volume: &Volume, stamps: &mut [u8]) -> u64 {
 }
 
 async fn filled(rig: &Rig, has_pressure: bool) -> (Arc<Volume>, Vec<u8>) {
-    let tuning = Tuning { segment_bytes: 4 << 20, way_turn: Duration::from_secs(3600), ..Rig::tuning() };
+    let tuning = Tuning { segment_bytes: 4 << 20, path_trial: Duration::from_secs(3600), ..Rig::tuning() };
     let volume = rig.open_tuned(Tuning { checkpoint_bytes: u64::MAX, delta_bytes_max: 8 << 20, ..tuning }).await;
     let stamps = fill(&volume).await;
     volume.checkpoint().await.expect("a checkpoint");

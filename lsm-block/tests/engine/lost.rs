@@ -31,10 +31,10 @@ fn what_is_lost_is_seldom_tried_again_and_not_called_lost_when_it_is_back() {
         let positions = [0, 1, 2].map(ShardIndex);
         positions.into_iter().for_each(|index| rig.store.lose_position(index));
         env.sleep(MINUTE).await;
-        let (lost, before) = (volume.status().segments_lost as u64, rig.store.fills());
+        let (lost, before) = (volume.status().segments_lost as u64, rig.store.repairs());
         assert!(lost > 1, "{lost} segments are lost");
         env.sleep(MINUTE).await;
-        let tries = (rig.store.fills() - before) / lost;
+        let tries = (rig.store.repairs() - before) / lost;
         assert!((1..=3).contains(&tries), "each was tried {tries} times in a minute");
 
         // With so many away nothing can be filled: it is the devices' word that counts.
@@ -185,7 +185,7 @@ fn an_owner_is_not_whole_without_unflushed_rows_and_calls_them_lost_when_their_d
         replace(&rig, &others);
         env.sleep(MINUTE).await;
         assert_eq!((volume.status().segments_lost, volume.status().segments_with_holes), (0, 1));
-        rig.store.set_group_loss(GroupLoss::GivenUp);
+        rig.store.set_group_loss(GroupLoss::MarkedLost);
         assert_rows_stay_lost(&env, &rig, volume).await;
     });
 }
@@ -199,7 +199,7 @@ fn a_taker_waits_for_rows_on_failed_disks_and_calls_them_lost_when_those_are_giv
         replace(&rig, &others);
         rig.store.set_group_loss(GroupLoss::Failed(others[0]));
         assert!(Volume::open(rig.config(Rig::tuning())).await.is_err(), "it goes on without them");
-        rig.store.set_group_loss(GroupLoss::GivenUp);
+        rig.store.set_group_loss(GroupLoss::MarkedLost);
         assert_rows_stay_lost(&env, &rig, rig.open().await).await;
     });
 }

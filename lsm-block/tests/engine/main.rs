@@ -580,10 +580,10 @@ fn a_checkpoint_that_was_sealed_with_positions_missing_is_made_whole_without_fur
         // Everything of the checkpoint is sealed. The news of the node finds nothing missing in the list as it is.
         rig.store.start(device);
         rig.until(volume, |status| status.segments_with_holes == 0).await;
-        let filled = rig.store.fills();
+        let filled = rig.store.repairs();
         rig.registers.set_down(false);
         checkpoint.await.expect("a checkpoint");
-        rig.until(volume, |status| status.segments_with_holes == 0 && rig.store.fills() > filled).await;
+        rig.until(volume, |status| status.segments_with_holes == 0 && rig.store.repairs() > filled).await;
     });
 }
 
@@ -593,11 +593,11 @@ fn a_shard_that_waits_at_its_old_place_is_not_missing_and_one_that_is_nowhere_is
         rig.store.move_position(ShardIndex(1), Some(3));
         let moving = rig.store.map_epoch();
         rig.until(volume, |status| status.checked_epoch >= moving).await;
-        assert_eq!((volume.status().segments_with_holes, rig.store.fills()), (0, 0), "it is going to be carried");
+        assert_eq!((volume.status().segments_with_holes, rig.store.repairs()), (0, 0), "it is going to be carried");
         rig.store.lose_position(ShardIndex(1));
         let lost = rig.store.map_epoch();
         rig.until(volume, |status| status.checked_epoch >= lost && status.segments_with_holes == 0).await;
-        assert!(rig.store.fills() > 0, "it is nowhere: rebuilt from others");
+        assert!(rig.store.repairs() > 0, "it is nowhere: rebuilt from others");
     });
 }
 
@@ -606,7 +606,7 @@ fn a_shard_at_its_old_place_is_missing_if_stale_rows_at_its_place_hide_it() {
     with_segments(async |rig, volume| {
         rig.store.move_position(ShardIndex(1), Some(3));
         rig.store.leave_rows(ShardIndex(1));
-        rig.until(volume, |status| status.segments_with_holes == 0 && rig.store.fills() > 0).await;
+        rig.until(volume, |status| status.segments_with_holes == 0 && rig.store.repairs() > 0).await;
     });
 }
 
@@ -633,9 +633,9 @@ fn what_vanishes_without_a_word_is_found_and_filled_after_a_while() {
         volume.write(0, Buf::copied(&vec![7; 2 << 20]), false).await.expect("a write");
         rig.until_whole(&volume).await;
         for index in [1, 4] {
-            let filled = rig.store.fills();
+            let filled = rig.store.repairs();
             rig.store.lose_position_unnoticed(ShardIndex(index));
-            rig.until(&volume, |status| status.segments_with_holes == 0 && rig.store.fills() > filled).await;
+            rig.until(&volume, |status| status.segments_with_holes == 0 && rig.store.repairs() > filled).await;
         }
     });
 }

@@ -189,7 +189,7 @@ fn the_limit_of_the_host_causes_checkpoints_also_in_a_full_pool() {
     in_jumping_time(async |env| {
         let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
         let (memory, volumes) = with_delta_limit(&rig).await;
-        rig.store.set_room(0);
+        rig.store.set_space_limit(0);
         join_all(volumes.iter().map(|volume| zero_scattered(volume))).await;
         assert!(memory.delta_bytes() <= DELTA_LIMIT, "{memory:?}");
         assert!(volumes.iter().all(|volume| volume.status().counters.checkpoints > 0));

@@ -91,11 +91,11 @@ fn where_room_is_short_a_volume_moves_only_to_where_it_takes_less_of_it() {
             volume.write(offset, Buf::copied(&vec![7; 64 << 10]), false).await.expect("a write");
         }
         volume.checkpoint().await.expect("a checkpoint");
-        rig.store.set_room(rig.store.used() + rig.store.used() / 100);
-        assert!(rig.store.need().await.part > 0.0, "the pool needs room");
+        rig.store.set_space_limit(rig.store.used() + rig.store.used() / 100);
+        assert!(rig.store.pool_space().await.shortage > 0.0, "the pool needs room");
         rig.store.set_home(PoolId(2));
         settle(&rig, &volume).await;
-        rig.store.set_room(rig.store.used() + rig.store.used() / 100);
+        rig.store.set_space_limit(rig.store.used() + rig.store.used() / 100);
         rig.store.set_home(PoolId(1));
         let before = volume.status().counters.checkpoints;
         let settled = env.timeout(Duration::from_secs(3600), volume.settled(rig.store.home().change)).await;
@@ -103,7 +103,7 @@ fn where_room_is_short_a_volume_moves_only_to_where_it_takes_less_of_it() {
         let checkpoints = volume.status().counters.checkpoints - before;
         assert!(checkpoints < 20, "{checkpoints} checkpoints in an hour for nothing");
         // With room it goes on by itself.
-        rig.store.set_room(usize::MAX);
+        rig.store.set_space_limit(usize::MAX);
         settle(&rig, &volume).await;
     });
 }

@@ -211,7 +211,7 @@ fn writes_succeed_while_needed_blocks_fill_three_quarters_of_the_pool() {
     in_jumping_time(async |env| {
         let mut world = World::new(&env, 2, Policy::default()).await;
         let room = 2 * SIZE;
-        world.rig.store.set_room(room as usize);
+        world.rig.store.set_space_limit(room as usize);
         while world.needed_bytes() < room * 3 / 4 {
             world.overwrite(1600, 98).await;
             world.pin().await;
@@ -278,11 +278,11 @@ fn open_snapshots_and_clones_follow_blocks_that_move_without_a_quorum_or_the_buc
         world.assert_settles_within_bound().await;
         world.rig.registers.set_down(true);
         world.rig.store.set_cooling(Cooling::After(Duration::from_secs(1 << 30)));
-        world.rig.store.set_bucket_away(true);
+        world.rig.store.set_bucket_offline(true);
         assert_holds(&bytes_of(snapshot.read(0, SIZE).await.expect("a read")), &world.image, "the snapshot");
         assert_holds(&world.rig.read_all(&grandchild).await, &world.image, "the clone's clone");
         world.rig.registers.set_down(false);
-        world.rig.store.set_bucket_away(false);
+        world.rig.store.set_bucket_offline(false);
         let flat = world.open_clone(VolumeId(4), pin).await;
         flat.flatten().await.expect("it begins");
         world.rig.until(&flat, |status| status.is_flat).await;

@@ -29,10 +29,10 @@ async fn aged(rig: &Rig) -> (Arc<Volume>, Vec<u8>) {
 async fn copies_in_flight(rig: &Rig) -> Vec<oneshot::Sender<()>> {
     let mut held = rig.store.hold_copies();
     // Copies run in parallel only if the pass begins in need, or delays a write.
-    rig.store.set_room(rig.store.used() + rig.store.used() / 80);
+    rig.store.set_space_limit(rig.store.used() + rig.store.used() / 80);
     rig.store.set_pressure(true);
     rig.env.sleep(SECOND).await;
-    rig.store.set_room(usize::MAX);
+    rig.store.set_space_limit(usize::MAX);
     let copies: Vec<_> = std::iter::from_fn(|| held.try_recv().ok()).collect();
     assert!(copies.len() >= 3, "{} copies", copies.len());
     copies

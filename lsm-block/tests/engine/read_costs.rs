@@ -28,7 +28,7 @@ fn four_copied_blocks_cost_at_most_one_read_with_an_index_of_ten_times_the_cache
         let pages = volume.index().segments().into_iter().filter(|one| one.kind == SegmentKind::Index);
         let unpadded = pages.map(|one| one.live).sum::<u64>() / BLOCK_BYTES * index.page_bytes_max as u64;
         assert!(unpadded >= 10 * CACHE_BYTES as u64);
-        rig.store.set_room((LARGE * BLOCK_BYTES * 5 / 4) as usize);
+        rig.store.set_space_limit((LARGE * BLOCK_BYTES * 5 / 4) as usize);
         let before = rig.store.reads();
         for _ in 0..LARGE / 2 {
             write(&volume, rig.dice.below(LARGE), 2).await.expect("a write");

@@ -20,14 +20,14 @@ fn segments_that_one_more_loss_would_end_are_filled_before_all_others() {
         volume.checkpoint().await.expect("a checkpoint");
         let segments = rig.store.segments(VOLUME).len();
 
-        // All miss their first position. Some have another one on a device that is away.
+        // All miss their first position. Some have another one on a device that is offline.
         let away = rig.store.devices()[0];
         rig.store.stop(away);
         rig.store.lose_position(ShardIndex(0));
-        rig.until(&volume, |status| !status.unchecked && rig.store.fills() > segments as u64 / 2).await;
+        rig.until(&volume, |status| !status.unchecked && rig.store.repairs() > segments as u64 / 2).await;
 
         let has_redundancy = |name: &SegmentName| !rig.store.positions(name.pg)[1..].contains(&Some(away));
-        let mut order: Vec<bool> = rig.store.filled().iter().map(has_redundancy).collect();
+        let mut order: Vec<bool> = rig.store.repaired().iter().map(has_redundancy).collect();
         assert!(order.len() > 10, "only {} were filled", order.len());
         order.dedup();
         assert_eq!(order, [false, true]);

@@ -19,7 +19,7 @@ fn a_full_pool_regains_trimmed_space_without_merging_a_large_index() {
         let mut stamps = fill(&volume).await;
         volume.checkpoint().await.expect("a checkpoint");
         env.sleep(MINUTE).await;
-        rig.store.set_room(0);
+        rig.store.set_space_limit(0);
         for block in (0..BLOCKS).step_by(64) {
             volume.trim(block * BLOCK_BYTES, 32 * BLOCK_BYTES, false).await.expect("a trim");
             stamps[block as usize..][..32].fill(0);

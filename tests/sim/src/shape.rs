@@ -94,7 +94,7 @@ impl Shape {
             tuning: Tuning {
                 segment_bytes: 1 << 20,
                 batches_in_flight: dice.between(1, 4) as usize,
-                way_turn: millis(dice.clone().between(1, 200)),
+                path_trial: millis(dice.clone().between(1, 200)),
                 write_paths: Default::default(),
                 seals_in_flight: dice.between(1, 3) as usize,
                 io_timeout: Duration::from_secs(30),

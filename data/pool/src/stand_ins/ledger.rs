@@ -119,7 +119,7 @@ impl Entries {
     }
 
     /// These positions have their shards now. Returns those that may have stand-ins.
-    pub(crate) fn note_filled(&mut self, segment: SegmentName, mut filled: Vec<ShardIndex>) -> Vec<ShardIndex> {
+    pub(crate) fn note_repaired(&mut self, segment: SegmentName, mut filled: Vec<ShardIndex>) -> Vec<ShardIndex> {
         let Some(mut entry) = self.remove(segment) else { return filled };
         let layout = &mut entry.layout;
         layout.holes.retain(|hole| !filled.contains(hole));

@@ -57,7 +57,7 @@ pub(super) async fn find(shared: &Shared, segment: SegmentName) -> Found {
                 continue;
             }
             let mut holders =
-                view.position(segment.pg, position).into_iter().chain(view.positions_before(segment.pg, position));
+                view.position(segment.pg, position).into_iter().chain(view.former_holders(segment.pg, position));
             if shard != info.shard {
                 found.stand_ins.insert(one);
                 placed.insert(shard.index);

@@ -18,7 +18,7 @@ use futures::future::join_all;
 use layout::Layout;
 use ledger::Entry;
 use lsm_block::store::stand_ins::{StandIn, id_of};
-use lsm_block::store::{Need, StoreError};
+use lsm_block::store::{PoolSpace, StoreError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,12 +69,17 @@ pub(crate) fn are_waived(shared: &Shared, view: &View) -> bool {
     view.map.stand_ins == StandIns::IfSpace && (view.relies_on_witness || *shared.full.waiver.lock() == Some(true))
 }
 
-/// The part of a [`Need`] that describes copies with stand-ins. `online`: how many positions respond, for each group that takes new
+/// The part of a [`PoolSpace`] that describes copies with stand-ins. `online`: how many positions respond, for each group that takes new
 /// segments.
-pub(crate) fn need(shared: &Shared, view: &View, online: &[usize], responds: impl Fn(&DeviceId) -> bool) -> Need {
+pub(crate) fn pool_space(
+    shared: &Shared,
+    view: &View,
+    online: &[usize],
+    responds: impl Fn(&DeviceId) -> bool,
+) -> PoolSpace {
     let scheme = shared.scheme();
     let Some(fewest) = online.iter().copied().min().filter(|fewest| *fewest < scheme.width()) else {
-        return Need::default();
+        return PoolSpace::default();
     };
     let usable = view.links().iter().filter(|link| link.is_eligible && !link.is_witness() && responds(&link.device));
     let domains = usable.map(|link| &link.domain).collect::<BTreeSet<_>>().len();
@@ -85,11 +90,11 @@ pub(crate) fn need(shared: &Shared, view: &View, online: &[usize], responds: imp
         (in_spare_domains + (holes - in_spare_domains) * copies) as f64 / online.max(1) as f64
     };
     let survives = domains.saturating_sub(1).max(view.relies_on_witness.into()).min(scheme.tolerates());
-    Need {
+    PoolSpace {
         stand_in_part: online.iter().map(part).sum::<f64>() / online.len().max(1) as f64,
         copies_survive: Some(survives),
         bare_copies_survive: are_waived(shared, view).then(|| fewest.saturating_sub(scheme.k())),
-        ..Need::default()
+        ..PoolSpace::default()
     }
 }
 
@@ -168,9 +173,9 @@ async fn check_space(placing: &Placing<'_>, link: &Link, space: Space) -> Result
     if space == Space::Waived && !link.is_witness() {
         return Err(PutFailure::NoSpace);
     }
-    let asked = async { shared.ask_for_room(link).await.ok_or(NodeError::Unavailable) };
+    let asked = async { shared.ask_for_space(link).await.ok_or(NodeError::Unavailable) };
     let status = unless_offline(shared, link.device, asked).await.ok().filter(|status| !status.failed);
-    let status = status.ok_or(PutFailure::Away)?;
+    let status = status.ok_or(PutFailure::Offline)?;
     let has_space = match space {
         // Guests' writes are waiting by then, so journals do not grow, and the seals of a takeover free them.
         Space::Free | Space::Reserve if link.is_witness() && *is_essential => status.takes(bytes),
@@ -210,7 +215,7 @@ async fn put(
         }
         Err(error) => {
             tracing::warn!(%segment, %index, %device, %error, "a stand-in was not written");
-            Err(if error == NodeError::NoSpace { PutFailure::NoSpace } else { PutFailure::Away })
+            Err(if error == NodeError::NoSpace { PutFailure::NoSpace } else { PutFailure::Offline })
         }
     }
 }
@@ -301,7 +306,7 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
 }
 
 /// Follows an attempt to fill the holes `asked`, of which `left` remain: frees the stand-ins of the others, and adds those that are missing.
-pub(crate) async fn after_fill(
+pub(crate) async fn after_repair(
     shared: &Arc<Shared>,
     ledger: &Ledger,
     (segment, segment_bytes): (SegmentName, u64),
@@ -311,7 +316,7 @@ pub(crate) async fn after_fill(
     let view = shared.view();
     let filled: Vec<ShardIndex> = asked.iter().copied().filter(|hole| !left.contains(hole)).collect();
     if !filled.is_empty() {
-        let filled = ledger.entries.lock().note_filled(segment, filled);
+        let filled = ledger.entries.lock().note_repaired(segment, filled);
         free(shared, segment, &filled);
     }
     // An online position is about to get its shard.

@@ -20,7 +20,7 @@ async fn seal_without(cluster: &mut Cluster, node: usize, names: impl IntoIterat
 }
 
 fn fill(cluster: &Cluster, name: SegmentName, index: u8) -> impl Future<Output = bool> + use<> {
-    let filled = cluster.store.fill_holes(name, BYTES as u64, Holes(vec![ShardIndex(index)]));
+    let filled = cluster.store.repair_holes(name, BYTES as u64, Holes(vec![ShardIndex(index)]));
     async { filled.await == Ok(Holes::default()) }
 }
 
@@ -96,10 +96,10 @@ async fn a_repair_is_urgent_once_a_second_device_of_its_segment_is_offline() {
 #[tokio::test]
 async fn one_volume_may_use_all_disks_and_several_share_them() {
     let [few, many] = [3, 9].map(|spare| Cluster::new(Scheme::rs(2, 1).unwrap(), spare));
-    let alone = many.store.fills_at_once();
-    assert_eq!(alone, 2 * few.store.fills_at_once());
+    let alone = many.store.repairs_at_once();
+    assert_eq!(alone, 2 * few.store.repairs_at_once());
     let _offered = [1, 2].map(|id| fill(&many, SegmentName { volume: VolumeId(id), ..segment(1) }, 2));
-    assert_eq!(many.store.fills_at_once(), alone / 2);
+    assert_eq!(many.store.repairs_at_once(), alone / 2);
 }
 
 #[tokio::test]

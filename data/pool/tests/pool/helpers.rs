@@ -12,7 +12,7 @@ use xsan_pool::{Filled, Helper, Order, Pool, PoolConfig};
 use xsan_types::{Epoch, PoolId, Random, Scheme, ShardIndex};
 
 const BYTES: u64 = 300_000;
-/// The node that was away.
+/// The node that was offline.
 const LACKING: usize = 4;
 
 /// Takes orders as it is told to.
@@ -73,7 +73,7 @@ impl Cluster {
 async fn the_owner_reads_nothing_of_a_segment_that_a_helper_fills() {
     let cluster = with_holes(1).await;
     cluster.set_helper(&cluster.pool, Taking(carried_out_by(&cluster.other_pool())));
-    assert_eq!(cluster.store.fill_holes(segment(1), BYTES, missing()).await, Ok(Holes::default()));
+    assert_eq!(cluster.store.repair_holes(segment(1), BYTES, missing()).await, Ok(Holes::default()));
     assert!(cluster.is_filled(1));
     assert_eq!(cluster.pool.stats().shard_reads, 0);
 }
@@ -83,7 +83,7 @@ async fn the_owner_fills_what_a_helper_refuses_or_leaves() {
     let cluster = with_holes(2).await;
     for (number, answer) in [(1, None), (2, Some(Filled { missing: missing().0, gives_way: false }))] {
         cluster.set_helper(&cluster.pool, Taking(move |_| Box::pin(std::future::ready(answer.clone())) as _));
-        assert_eq!(cluster.store.fill_holes(segment(number), BYTES, missing()).await, Ok(Holes::default()));
+        assert_eq!(cluster.store.repair_holes(segment(number), BYTES, missing()).await, Ok(Holes::default()));
         assert!(cluster.is_filled(number));
     }
 }
@@ -93,7 +93,7 @@ async fn a_segment_that_is_lost_is_called_so_though_there_is_a_helper() {
     let cluster = with_holes(1).await;
     cluster.set_helper(&cluster.pool, Taking(carried_out_by(&cluster.other_pool())));
     [0, 1].into_iter().for_each(|index| cluster.damage(segment(1), index, 10));
-    let filled = cluster.store.fill_holes(segment(1), BYTES, missing()).await;
+    let filled = cluster.store.repair_holes(segment(1), BYTES, missing()).await;
     assert_eq!(filled, Err(StoreError::Corrupt { segment: segment(1), offset: 0 }));
 }
 
@@ -108,7 +108,7 @@ async fn a_new_map_ends_an_order_and_only_a_segment_that_is_urgent_then_keeps_it
             Box::pin(std::future::pending()) as _
         };
         cluster.set_helper(&cluster.pool, Taking(silent));
-        let fill = cluster.store.fill_holes(segment(1), BYTES, missing());
+        let fill = cluster.store.repair_holes(segment(1), BYTES, missing());
         asked.notified().await;
         cluster.take_down(away);
         assert_eq!(cluster.env.timeout(Duration::from_secs(60), fill).await, Some(Ok(left)));
@@ -149,7 +149,7 @@ async fn two_owners_that_help_each_other_do_not_wait_for_each_other() {
         cluster.set_helper(&pools[owner], Taking(noted));
     }
     let stores = pools.each_ref().map(crate::cluster::store_of);
-    join_all((1..=32).map(|number| stores[number as usize % 2].fill_holes(segment(number), BYTES, missing()))).await;
+    join_all((1..=32).map(|number| stores[number as usize % 2].repair_holes(segment(number), BYTES, missing()))).await;
     assert_eq!(answers.lock().unwrap().len(), 32, "helpers have run out of time");
     assert!((1..=32).all(|number| cluster.is_filled(number)));
 }
@@ -167,7 +167,7 @@ async fn the_nodes_of_the_sources_share_the_computing_and_spare_the_link_of_the_
     }
     cluster.pool.set_view(Arc::new(view)).unwrap();
     for number in 1..=5 {
-        assert_eq!(cluster.store.fill_holes(segment(number), BYTES, missing()).await, Ok(Holes::default()));
+        assert_eq!(cluster.store.repair_holes(segment(number), BYTES, missing()).await, Ok(Holes::default()));
         assert!(cluster.is_filled(number));
     }
     assert_eq!(*asked.lock().unwrap(), [1, 2, 3, 5, 0]);

@@ -16,10 +16,10 @@ async fn holes_are_filled_with_the_very_bytes_a_seal_would_have_written() {
             cluster.take_down(&dice.choose(scheme.tolerates(), scheme.width()));
             let holes = cluster.seal(segment(1), &body).await.unwrap();
             assert_eq!(holes.0.len(), scheme.tolerates());
-            let still = cluster.store.fill_holes(segment(1), length as u64, holes.clone()).await.unwrap();
-            assert_eq!(still, holes, "their devices are away");
+            let still = cluster.store.repair_holes(segment(1), length as u64, holes.clone()).await.unwrap();
+            assert_eq!(still, holes, "their devices are offline");
             cluster.bring_up_all();
-            let still = cluster.store.fill_holes(segment(1), length as u64, holes).await.unwrap();
+            let still = cluster.store.repair_holes(segment(1), length as u64, holes).await.unwrap();
             assert_eq!(still, Holes::default());
             for index in 0..scheme.width() {
                 let (whole, filled) = (cluster.shard(segment(2), index), cluster.shard(segment(1), index));
@@ -40,7 +40,7 @@ async fn a_shard_with_a_wrong_hash_is_never_a_source() {
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();
     cluster.damage(segment(1), 1, 400_000);
-    assert_eq!(cluster.store.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
+    assert_eq!(cluster.store.repair_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
     let filled = cluster.shard(segment(1), 4).unwrap();
     assert!(filled.bytes == cluster.shard(segment(2), 4).unwrap().bytes);
     assert_eq!(cluster.pool.stats().bad_sources, 1);
@@ -54,11 +54,11 @@ async fn too_few_good_sources_are_an_error_and_nothing_is_written() {
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();
     cluster.damage(segment(1), 3, 10);
-    let filled = cluster.store.fill_holes(segment(1), body.len() as u64, holes.clone()).await;
+    let filled = cluster.store.repair_holes(segment(1), body.len() as u64, holes.clone()).await;
     assert_eq!(filled, Err(StoreError::Corrupt { segment: segment(1), offset: 0 }));
     assert!(cluster.shard(segment(1), 0).is_none() && cluster.shard(segment(1), 5).is_none());
     cluster.take_down(&[2]);
-    let filled = cluster.store.fill_holes(segment(1), body.len() as u64, holes).await;
+    let filled = cluster.store.repair_holes(segment(1), body.len() as u64, holes).await;
     assert_eq!(filled, Err(StoreError::TooFew { found: 3, needed: 4 }));
 }
 
@@ -70,7 +70,7 @@ async fn a_segment_is_not_lost_if_a_shard_has_arrived_that_was_noted_as_missing(
     cluster.take_down(&[0, 5]);
     cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();
-    let fill = |noted| cluster.store.fill_holes(segment(1), body.len() as u64, noted);
+    let fill = |noted| cluster.store.repair_holes(segment(1), body.len() as u64, noted);
     assert_eq!(fill(holes(&[0, 2, 5])).await, Ok(holes(&[0, 5])));
     assert_eq!(fill(holes(&[0, 5])).await, Ok(holes(&[])));
 }
@@ -123,13 +123,13 @@ async fn a_hole_is_filled_beside_damage_as_long_as_every_block_has_k_right_shard
     cluster.nodes[5].state().unreadable.insert((shard_id(5), 100));
 
     cluster.damage(segment(1), 4, 300_001);
-    let filled = cluster.store.fill_holes(segment(1), body.len() as u64, holes.clone()).await;
+    let filled = cluster.store.repair_holes(segment(1), body.len() as u64, holes.clone()).await;
     assert_eq!(filled, Err(StoreError::Corrupt { segment: segment(1), offset: 0 }), "one block has three right ones");
     assert!(cluster.shard(segment(1), 1).is_none());
 
     // The bit is flipped back.
     cluster.damage(segment(1), 4, 300_001);
-    assert_eq!(cluster.store.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
+    assert_eq!(cluster.store.repair_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
     assert!(cluster.shard(segment(1), 1).unwrap().bytes == cluster.shard(segment(2), 1).unwrap().bytes);
 }
 
@@ -147,7 +147,7 @@ async fn a_source_that_fails_on_the_way_is_replaced() {
             state.calls = 0;
             state.fail_call = Some((call, xsan_wire::node::NodeError::Unavailable));
         }
-        assert_eq!(cluster.store.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
+        assert_eq!(cluster.store.repair_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
         cluster.take_down(&[0, 1]);
         cluster.check_reads(segment(1), &body, &mut Random::new(5), 3, "after filling").await;
     }
@@ -161,7 +161,7 @@ async fn a_hole_is_filled_on_the_device_that_took_the_position_over() {
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     assert_eq!(holes, Holes(vec![ShardIndex(1)]));
     cluster.update(|view| view.table[0][1] = Some(device(3)));
-    assert_eq!(cluster.store.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
+    assert_eq!(cluster.store.repair_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
     assert!(cluster.shard(segment(1), 1).unwrap().bytes[..1_000_000] == *body);
     assert_eq!(cluster.node_of(segment(1), 1), 3);
 }
@@ -174,8 +174,8 @@ async fn nothing_is_read_for_a_device_without_room_for_what_it_misses() {
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();
     (cluster.nodes[4].state().is_full, cluster.nodes[4].state().used) = (true, CAPACITY);
-    assert_eq!(cluster.store.fill_holes(segment(1), body.len() as u64, holes.clone()).await, Ok(holes.clone()));
+    assert_eq!(cluster.store.repair_holes(segment(1), body.len() as u64, holes.clone()).await, Ok(holes.clone()));
     assert_eq!(cluster.nodes.iter().map(|node| node.state().reads).sum::<u64>(), 0);
     (cluster.nodes[4].state().is_full, cluster.nodes[4].state().used) = (false, 0);
-    assert_eq!(cluster.store.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
+    assert_eq!(cluster.store.repair_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
 }

@@ -151,7 +151,7 @@ async fn background_reads_are_hedged_late_and_throttled_unless_a_volume_frees_sp
         is_cold: false,
     };
     cluster.store.read(read.clone()).await.unwrap();
-    let freeing = cluster.store.make_room();
+    let freeing = cluster.store.begin_freeing();
     cluster.store.read(read.clone()).await.unwrap();
     drop(freeing);
     assert_eq!(cluster.nodes[0].state().read_priorities, [Priority::Low, Priority::Writes]);

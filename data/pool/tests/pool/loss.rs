@@ -15,5 +15,5 @@ async fn no_loss_is_called_tolerated_before_the_map_says_what_became_of_disks_th
     cluster.take_down(&[2]);
     assert_eq!(cluster.store.group_loss(pg).await, GroupLoss::Failed(device(0)), "the map has it away");
     cluster.update(|view| view.given_up = (0..3).map(|index| (pg.index, index)).collect());
-    assert_eq!(cluster.store.group_loss(pg).await, GroupLoss::GivenUp);
+    assert_eq!(cluster.store.group_loss(pg).await, GroupLoss::MarkedLost);
 }

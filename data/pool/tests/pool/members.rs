@@ -149,7 +149,7 @@ async fn in_a_full_pool_copies_go_where_most_room_is_left() {
     cluster.update(|view| view.devices.values_mut().for_each(|device| device.is_full = true));
     assert!(cluster.store.is_full());
     assert_eq!(
-        cluster.store.need().await.copy_bytes,
+        cluster.store.pool_space().await.copy_bytes,
         reserve_bytes(CAPACITY) * 3 / 2,
         "3/4 of a reserve on each of two"
     );
@@ -164,7 +164,7 @@ async fn pressure_begins_long_before_the_pool_is_short_of_space_and_wakes_idle_v
     let shortages = cluster.store.shortages();
     let need_at = async |percent: u64| {
         cluster.nodes[0].state().used = CAPACITY / 100 * percent;
-        (cluster.store.need().await, *shortages.borrow())
+        (cluster.store.pool_space().await, *shortages.borrow())
     };
     let (need, wakeups) = need_at(92).await;
     assert!(need.pressure <= 0.0 && wakeups == 0, "{need:?}");
@@ -172,7 +172,7 @@ async fn pressure_begins_long_before_the_pool_is_short_of_space_and_wakes_idle_v
     assert!(need.pressure > 0.0 && need.spare_bytes > 0 && wakeups == 0, "{need:?}");
     for _ in 0..2 {
         let (need, wakeups) = need_at(95).await;
-        assert!(need.pressure >= 1.0 && need.spare_bytes == 0 && need.part <= 0.0 && wakeups == 1, "{need:?}");
+        assert!(need.pressure >= 1.0 && need.spare_bytes == 0 && need.shortage <= 0.0 && wakeups == 1, "{need:?}");
     }
 }
 
@@ -182,9 +182,13 @@ async fn a_device_that_is_away_takes_no_room_from_copies_though_it_was_full() {
     for (number, node) in cluster.nodes.iter().enumerate() {
         node.state().used = if number == 0 { CAPACITY } else { CAPACITY - reserve_bytes(CAPACITY) };
     }
-    assert_eq!(cluster.store.need().await.copy_bytes, 0, "every group lies on it");
+    assert_eq!(cluster.store.pool_space().await.copy_bytes, 0, "every group lies on it");
     cluster.take_down(&[0]);
-    assert_eq!(cluster.store.need().await.copy_bytes, reserve_bytes(CAPACITY) * 3, "3/4 of a reserve on each of four");
+    assert_eq!(
+        cluster.store.pool_space().await.copy_bytes,
+        reserve_bytes(CAPACITY) * 3,
+        "3/4 of a reserve on each of four"
+    );
 }
 
 /// Not to the devices that carry its journal: three devices would hold all of a large volume.

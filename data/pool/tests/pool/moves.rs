@@ -101,7 +101,7 @@ async fn a_new_place_that_is_away_does_not_hide_what_is_at_the_old_one() {
         cluster.seal(segment(1), &body).await.unwrap();
         cluster.begin_move();
         cluster.take_down(&(width..2 * width).collect::<Vec<_>>());
-        cluster.check_reads(segment(1), &body, &mut Random::new(3), 5, "all new places are away").await;
+        cluster.check_reads(segment(1), &body, &mut Random::new(3), 5, "all new places are offline").await;
     }
 }
 
@@ -143,7 +143,7 @@ async fn holes_are_rebuilt_from_old_places_at_the_new_ones() {
             cluster.nodes.iter().for_each(|node| node.state().is_left = is_left);
             let carried = (0..width).find(|index| !gone.contains(index)).unwrap();
             cluster.carry(segment(1), carried, width);
-            assert_eq!(cluster.store.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
+            assert_eq!(cluster.store.repair_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
             for index in gone {
                 let filled = cluster.shard(segment(1), index).expect("at the new place");
                 let whole = cluster.nodes[index].state().shards[&shard(segment(2), index)].clone();
@@ -163,7 +163,7 @@ async fn seals_write_to_new_places_only() {
         for index in 0..width {
             assert!(cluster.has(width + index, segment(1), index) && !cluster.has(index, segment(1), index));
         }
-        // Nobody writes to the old place because the new one is away.
+        // Nobody writes to the old place because the new one is offline.
         if scheme.tolerates() > 0 {
             cluster.take_down(&[width]);
             assert_eq!(cluster.seal(segment(2), &body).await, Ok(Holes(vec![ShardIndex(0)])));
@@ -239,5 +239,5 @@ async fn a_map_from_before_a_split_finds_a_new_group_at_the_holders_of_its_paren
     cluster.check_reads(name, &body, &mut dice, 1, "half moved").await;
     assert_eq!(cluster.store.group_loss(pg).await, GroupLoss::Tolerated);
     cluster.update(|view| view.given_up = (0..3).map(|index| (0, index)).collect());
-    assert_eq!(cluster.store.group_loss(pg).await, GroupLoss::GivenUp);
+    assert_eq!(cluster.store.group_loss(pg).await, GroupLoss::MarkedLost);
 }

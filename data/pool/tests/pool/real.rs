@@ -251,7 +251,11 @@ async fn bad_sectors_at_different_places_of_all_shards_lose_no_block() {
             real.restart(number).await;
         }
         damage();
-        assert_eq!(real.store.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()), "{scheme}");
+        assert_eq!(
+            real.store.repair_holes(segment(1), body.len() as u64, holes).await,
+            Ok(Holes::default()),
+            "{scheme}"
+        );
         assert_eq!(real.pool.stats().corrupt_reads, 0);
     }
 }
@@ -335,7 +339,7 @@ async fn holes_on_real_nodes_are_filled_from_verified_shards() {
         for &number in &dead {
             real.restart(number).await;
         }
-        let filled = real.store.fill_holes(segment(1), body.len() as u64, holes).await;
+        let filled = real.store.repair_holes(segment(1), body.len() as u64, holes).await;
         assert_eq!(filled, Ok(Holes::default()));
         for index in 0..scheme.width() {
             assert_eq!(real.hash(segment(1), index).await, real.hash(segment(2), index).await, "{scheme} {index}");

@@ -257,7 +257,7 @@ async fn a_row_that_too_few_positions_have_is_not_there_once_all_have_answered()
     }
     let error = cluster.read_blocks(segment(1), &body, 0, 4096).await.unwrap_err();
     assert_eq!(error, StoreError::NotFound);
-    // Whoever is away: it cannot make four of the others.
+    // Whoever is offline: it cannot make four of the others.
     let away = cluster.node_of(segment(1), 5);
     cluster.take_down(&[away]);
     let error = cluster.read_blocks(segment(1), &body, 0, 4096).await.unwrap_err();

@@ -44,7 +44,7 @@ impl Outage {
     }
 
     async fn fill(&self, missing: &[usize]) -> Result<Holes, StoreError> {
-        self.store.fill_holes(segment(1), BYTES as u64, holes(missing)).await
+        self.store.repair_holes(segment(1), BYTES as u64, holes(missing)).await
     }
 
     async fn read(&self) -> Result<(), StoreError> {
@@ -250,7 +250,7 @@ async fn a_full_pool_keeps_its_stand_ins() {
     outage.cluster.update(|view| view.devices.values_mut().filter(|it| it.up).for_each(|it| it.is_full = true));
     outage.waive();
     // Fake nodes answer at once: the first poll gets as far as the wait.
-    assert!(outage.store.room().now_or_never().is_none());
+    assert!(outage.store.wait_for_space().now_or_never().is_none());
     assert_eq!((outage.stand_ins(), outage.store.protection().unprotected), (2, 0));
 }
 

@@ -59,7 +59,7 @@ impl World {
     pub fn new(seed: u64) -> Self {
         let mut dice = Random::new(seed);
         let store = MemoryStore::new(MemoryConfig { seed, ..MemoryConfig::default() });
-        // Small pages for deep trees; with and without runs; with and without room in the cache.
+        // Small pages for deep trees; with and without runs; with and without space in the cache.
         let runs = dice.below(2) == 0;
         let policy = Policy {
             rewrite_bytes_free: if runs { 0 } else { 1 << 20 },
@@ -241,7 +241,7 @@ impl World {
             next += 1;
             name(next - 1)
         };
-        let upkeep = [Upkeep::Due, Upkeep::Room, Upkeep::Later, Upkeep::All][self.dice.below(4) as usize];
+        let upkeep = [Upkeep::Due, Upkeep::Space, Upkeep::Later, Upkeep::All][self.dice.below(4) as usize];
         let mut built = now(self.index.build_checkpoint(border, upkeep, &mut names));
         self.store.clear_plans();
         if built.is_err() && self.dice.below(2) == 0 {

@@ -175,7 +175,7 @@ impl Checkpointer {
     /// Schedules an immediate checkpoint that frees space, unless a caller has chosen what the next one merges.
     pub(super) fn schedule_for_space(&mut self, cx: &Context) {
         if self.upkeep == Upkeep::Due {
-            self.upkeep = Upkeep::Room;
+            self.upkeep = Upkeep::Space;
         }
         self.schedule(cx, Duration::ZERO);
     }

@@ -36,7 +36,7 @@ const BLOCKS_AT_ONCE: usize = 4 * SPAN_BLOCKS as usize;
 /// A copy is gathered in units of its stripe, which the seal need not copy again.
 const PIECE_BLOCKS: usize = UNIT_BLOCKS as usize;
 /// Look-ups between two chances for other tasks.
-const LOOKUPS_PER_TURN: usize = 256;
+const LOOKUPS_PER_YIELD: usize = 256;
 /// A segment is not packed for less than this fraction of its blocks.
 const GAIN_DIVISOR: u64 = 64;
 
@@ -129,8 +129,8 @@ pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>, needs_garbage: bo
             match read_members(shared, (!members.are_packed).then_some(number), &members.segments, &mut known).await {
                 Ok(read) => read,
                 // It will be readable again.
-                Err(VolumeError::Store(away @ (StoreError::Bucket { .. } | StoreError::Unlocated))) => {
-                    return Err(away.into());
+                Err(VolumeError::Store(offline @ (StoreError::Bucket { .. } | StoreError::Unlocated))) => {
+                    return Err(offline.into());
                 }
                 Err(error) => {
                     survey.met_unavailable |= error.kind() == ErrorKind::Unavailable;
@@ -211,7 +211,7 @@ async fn alive(index: &Index, blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>, In
     let blocks = newest_by_address(blocks);
     let mut alive = Vec::with_capacity(blocks.len());
     let mut found = Vec::new();
-    for (turn, run) in blocks.chunk_by(|a, b| a.lba.0 + 1 == b.lba.0).enumerate() {
+    for (done, run) in blocks.chunk_by(|a, b| a.lba.0 + 1 == b.lba.0).enumerate() {
         let range = BlockRange { start: run[0].lba, count: run.len() as u64 };
         if !index.try_lookup(range, &mut found) {
             index.lookup(range, &mut found).await?;
@@ -219,7 +219,7 @@ async fn alive(index: &Index, blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>, In
         let is_there =
             |(block, found): &(&BlockRef, &Found)| matches!(found, Found::Data { place, .. } if *place == block.place);
         alive.extend(run.iter().zip(&found).filter(is_there).map(|(block, _)| *block));
-        if turn % LOOKUPS_PER_TURN == LOOKUPS_PER_TURN - 1 {
+        if done % LOOKUPS_PER_YIELD == LOOKUPS_PER_YIELD - 1 {
             yield_now().await;
         }
     }
@@ -313,7 +313,7 @@ pub(super) async fn prefetch(
 ) -> Result<Permit, VolumeError> {
     // These were overwritten before the last copy.
     victims.values().for_each(|victim| victim.prefetched().clear());
-    let permit = shared.store.turn(Work::Cooling).await;
+    let permit = shared.store.admit(Work::Cooling).await;
     confirm(shared).await?;
     // What is listed from here on is not deleted while the token is held (R5).
     let _reading = shared.read_token();

@@ -52,7 +52,7 @@ impl Cleaner {
         } else if volume.checkpoints.is_idle() {
             self.stage = Stage::Preparing;
             let work = if self.is_under_pressure() { Work::UrgentCleaning } else { Work::Cleaning };
-            volume.cx.push(volume.cx.shared.store.turn(work).map(Step::Permit).map(self.step_event()));
+            volume.cx.push(volume.cx.shared.store.admit(work).map(Step::Permit).map(self.step_event()));
         } else {
             self.stage = Stage::Waiting;
         }

@@ -11,7 +11,7 @@ use xsan_env::{Buf, yield_now};
 use xsan_types::{BLOCK_BYTES, crc32c};
 
 /// Blocks between two chances for other tasks.
-const BLOCKS_PER_TURN: u32 = 64;
+const BLOCKS_PER_YIELD: u32 = 64;
 
 /// The blocks of a copy before it is sealed.
 #[derive(Default)]
@@ -62,7 +62,7 @@ impl Draft {
             self.tags.set(at, encryptor.encrypt(block.lba, &mut stored, compresses));
             block.place.crc = crc32c(&stored);
             *bytes = stored.freeze();
-            if at % BLOCKS_PER_TURN == BLOCKS_PER_TURN - 1 {
+            if at % BLOCKS_PER_YIELD == BLOCKS_PER_YIELD - 1 {
                 yield_now().await;
             }
         }

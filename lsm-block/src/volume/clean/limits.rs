@@ -1,7 +1,7 @@
 //! What a cleaning pass may cost and must gain, by how much the pool needs space (docs/design/space.md#pressure).
 
 use crate::index::{Index, LIVE_PART_MAX, PassLimits};
-use crate::store::Need;
+use crate::store::PoolSpace;
 use crate::volume::Tuning;
 use crate::volume::shared::Shared;
 
@@ -19,7 +19,7 @@ const LIVE_FRACTION_URGENT: (f64, f64) = (0.85, LIVE_PART_MAX);
 /// From this usage of the devices, what guests write is likely to be cleaned under pressure.
 pub(super) const NEARLY_FULL: f64 = 0.85;
 /// From this usage, a volume with a light load is cleaned like an idle one, so that a burst does not begin under pressure.
-pub(super) const BURST_ROOM_FROM: f64 = 0.89;
+pub(super) const BURST_SPACE_FROM: f64 = 0.89;
 /// A pass copies this fraction of the volume, within bounds in segments, so that its gain justifies its checkpoint.
 pub(super) const PASS_DIVISOR: u64 = 16;
 const PASS_SEGMENTS: (u64, u64) = (4, 32);
@@ -39,27 +39,29 @@ pub(super) fn segment_bytes_min(shared: &Shared) -> u64 {
 }
 
 /// What a pass may cost and must gain. `is_thorough`: the volume is idle and has too much garbage.
-pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimits {
+pub(super) fn limits(shared: &Shared, pool_space: PoolSpace, is_thorough: bool) -> PassLimits {
     let Tuning { segment_bytes, clean_gain_bytes, .. } = shared.tuning;
     let (has_pins, stored_bytes) = (shared.index.newest_pin() > 0, shared.index.stored_bytes());
-    let without_need = match (is_thorough, need.taken > NEARLY_FULL) {
+    let without_pressure = match (is_thorough, pool_space.taken > NEARLY_FULL) {
         (true, _) => LIVE_FRACTION_QUIET,
         // Pressure will come soon, and until then the emptiest segments become emptier.
         (false, true) => 0.0,
         (false, false) => LIVE_FRACTION_BUSY,
     };
-    let with_need = LIVE_FRACTION_URGENT.0 + (LIVE_FRACTION_URGENT.1 - LIVE_FRACTION_URGENT.0) * need.part;
+    let with_pressure =
+        LIVE_FRACTION_URGENT.0 + (LIVE_FRACTION_URGENT.1 - LIVE_FRACTION_URGENT.0) * pool_space.shortage;
     let (least, most) = (PASS_SEGMENTS.0 * segment_bytes, PASS_SEGMENTS.1 * segment_bytes);
     let most = (stored_bytes.saturating_mul(shared.index.compression_ratio()) / PASS_DIVISOR).clamp(least, most);
     // Copy no more than is needed now: the rest may be garbage later.
-    let is_under_pressure = need.pressure > 0.0;
-    let fraction = if is_under_pressure { need.pressure.min(1.0) } else { 1.0 };
+    let is_under_pressure = pool_space.pressure > 0.0;
+    let fraction = if is_under_pressure { pool_space.pressure.min(1.0) } else { 1.0 };
     let copied_bytes = least + ((most - least) as f64 * fraction) as u64;
-    let live_part_max = if is_under_pressure { with_need.max(without_need) } else { without_need };
-    let space = (need.copy_bytes as f64 / (1.0 + need.stand_in_part)) as u64;
-    let space_divisor = if is_under_pressure && need.part <= 0.0 { SPACE_DIVISOR_EARLY } else { SPACE_DIVISOR };
+    let live_part_max = if is_under_pressure { with_pressure.max(without_pressure) } else { without_pressure };
+    let space = (pool_space.copy_bytes as f64 / (1.0 + pool_space.stand_in_part)) as u64;
+    let space_divisor =
+        if is_under_pressure && pool_space.shortage <= 0.0 { SPACE_DIVISOR_EARLY } else { SPACE_DIVISOR };
     PassLimits {
-        copy_weight: (1.0 - need.offline_part) * (1.0 + need.stand_in_part),
+        copy_weight: (1.0 - pool_space.offline_part) * (1.0 + pool_space.stand_in_part),
         segment_bytes_min: segment_bytes_min(shared),
         copied_bytes_max: copied_bytes,
         live_part_max,
@@ -68,9 +70,9 @@ pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimi
         space_bytes_max: (space / space_divisor).max(segment_bytes.min(space)),
         gain_bytes_min: match (is_under_pressure, has_pins) {
             // A minimum for each volume would have no bound on its sum.
-            _ if need.part >= 1.0 => 0,
+            _ if pool_space.shortage >= 1.0 => 0,
 
-            (true, _) if need.part > 0.0 => clean_gain_bytes / 64,
+            (true, _) if pool_space.shortage > 0.0 => clean_gain_bytes / 64,
             (true, _) => (stored_bytes / PASS_DIVISOR).clamp(clean_gain_bytes / 64, clean_gain_bytes / 4),
             // Deleted snapshots leave a little garbage in many segments, and no overwrite adds to it.
             (false, true) => clean_gain_bytes / 4,

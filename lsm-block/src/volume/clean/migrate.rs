@@ -35,7 +35,7 @@ impl Cleaner {
     pub(super) fn plan_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
         let why = match (self.is_urgent(), degraded_shards(shared).is_none()) {
             _ if waits_for_key(shared) => "its encryption key is not available",
-            _ if self.need.keeps_garbage => "garbage is kept for a missing host",
+            _ if self.pool_space.keeps_garbage => "garbage is kept for a missing host",
             (true, _) => "its pool has too little free space",
             (false, false) => "hosts are offline",
             (false, true) => "a shard could not be read or written; retrying",
@@ -49,7 +49,7 @@ impl Cleaner {
     }
 
     fn next_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
-        let must_wait = self.need.keeps_garbage || degraded_shards(shared).is_some() || waits_for_key(shared);
+        let must_wait = self.pool_space.keeps_garbage || degraded_shards(shared).is_some() || waits_for_key(shared);
         if std::mem::take(&mut self.migration_failed) || must_wait {
             return Migration::Nothing;
         }
@@ -58,7 +58,7 @@ impl Cleaner {
             (false, true) => Vec::new(),
             // Cold segments that guests have read, or all of them if the pool gives up its bucket.
             (false, false) => match store.cooling() == Cooling::Back {
-                false if self.need.taken > RECALL_BELOW => Vec::new(),
+                false if self.pool_space.taken > RECALL_BELOW => Vec::new(),
                 all => index.returning(all, skipped, bytes_max),
             },
             (true, false) => index.unwanted(skipped, bytes_max),

@@ -29,10 +29,10 @@ use super::segments::footers::BlockRef;
 use super::shared::{Shared, count};
 use crate::error::VolumeError;
 use crate::index::{IndexError, PassLimits};
-use crate::store::{Cooling, Need, Permit, StoreError};
+use crate::store::{Cooling, Permit, PoolSpace, StoreError};
 use copy::{Copy, Survey, Victim};
 use futures::FutureExt;
-use limits::{BURST_ROOM_FROM, NEARLY_FULL, PASS_DIVISOR, has_garbage, limits};
+use limits::{BURST_SPACE_FROM, NEARLY_FULL, PASS_DIVISOR, has_garbage, limits};
 use load::Load;
 use migrate::Migration;
 use pace::Pace;
@@ -93,7 +93,7 @@ pub(super) enum CleanEvent {
 
 /// The result of a step of a pass.
 pub(super) enum Step {
-    Need(Need),
+    PoolSpace(PoolSpace),
     Surveyed(Result<Survey, IndexError>),
     /// The cold blocks of the next copy are in memory.
     Prefetched(Result<Permit, VolumeError>),
@@ -144,7 +144,7 @@ pub(super) struct Cleaner {
     /// No pass begins before this time, or before [`CleanEvent::Deleted`]: it would not see the space that the last one freed.
     deleted_by: Moment,
     /// The pool's need for space when the pass began.
-    need: Need,
+    pool_space: PoolSpace,
     /// The need is checked again when guests have written this many bytes.
     check_at_bytes: u64,
     victims: Arc<BTreeMap<u64, Victim>>,
@@ -190,7 +190,7 @@ pub(super) struct Cleaner {
     quiet_at: u64,
     load: Load,
     purpose: Purpose,
-    /// See [`crate::store::Move::turn`].
+    /// See [`crate::store::Move::permit`].
     moving: Option<Permit>,
     /// The last migration failed, so the next pass collects garbage instead.
     migration_failed: bool,
@@ -231,12 +231,12 @@ impl Cleaner {
 
     /// Whether cleaning cannot wait. That begins before the pool is short of space.
     fn is_under_pressure(&self) -> bool {
-        self.need.pressure > 0.0
+        self.pool_space.pressure > 0.0
     }
 
     /// Whether the pool is short of space.
     fn is_urgent(&self) -> bool {
-        self.need.part > 0.0
+        self.pool_space.shortage > 0.0
     }
 
     fn is_migrating(&self) -> bool {
@@ -304,7 +304,7 @@ impl Cleaner {
     pub(super) fn start(&mut self, cx: &Context) {
         self.begins_at = cx.shared.env.now().after(cx.shared.tuning.clean_after);
         cx.after(cx.shared.tuning.clean_after, Event::Clean(CleanEvent::Timer));
-        let (index, plenty) = (&cx.shared.index, Need { copy_bytes: u64::MAX, ..Need::default() });
+        let (index, plenty) = (&cx.shared.index, PoolSpace { copy_bytes: u64::MAX, ..PoolSpace::default() });
         // With pins or a long live list, the figures do not show yet whether there is work.
         let must_count = index.newest_pin() > 0 || index.has_lagging_figures();
         let limits = limits(&cx.shared, plenty, has_garbage(index));
@@ -361,7 +361,7 @@ impl Cleaner {
         // While checkpoints fail, nothing can be freed.
         if is_time && !is_busy && !volume.checkpoints.has_failed() && !volume.is_closing {
             (self.stage, self.is_finished) = (Stage::Preparing, false);
-            volume.cx.push(volume.cx.shared.store.need().map(Step::Need).map(self.step_event()));
+            volume.cx.push(volume.cx.shared.store.pool_space().map(Step::PoolSpace).map(self.step_event()));
         }
     }
 
@@ -420,7 +420,7 @@ impl Cleaner {
             CleanEvent::WritesResume => self.delays_writes = false,
             CleanEvent::PacingReport => self.report_pacing(volume.cx),
             CleanEvent::Step(pass, _) if volume.is_closing || pass != self.pass => {}
-            CleanEvent::Step(_, Step::Need(need)) => self.choose_victims(volume, need),
+            CleanEvent::Step(_, Step::PoolSpace(pool_space)) => self.choose_victims(volume, pool_space),
             CleanEvent::Step(_, Step::Surveyed(Ok(survey))) => self.surveyed(volume, survey),
             CleanEvent::Step(_, Step::Surveyed(Err(error))) => self.abort_pass(volume, &error.to_string()),
             CleanEvent::Step(_, Step::Prefetched(Ok(permit))) => {
@@ -443,25 +443,26 @@ impl Cleaner {
         cx.spawn("volume-cleaning", self.step_event()(Step::Failed), work.map(self.step_event()));
     }
 
-    fn choose_victims(&mut self, volume: &mut Handles, need: Need) {
+    fn choose_victims(&mut self, volume: &mut Handles, pool_space: PoolSpace) {
         let (cx, shared) = (volume.cx, &volume.cx.shared);
         let (index, store) = (&shared.index, &shared.store);
         let (stored, interval) = (index.stored_bytes(), CHECK_SEGMENTS * shared.tuning.segment_bytes);
-        let until_check = (need.spare_bytes / SPARE_DIVISOR).clamp(shared.tuning.segment_bytes, interval);
-        (self.need, self.check_at_bytes) = (need, volume.written_bytes + until_check);
-        self.kept_below = need.keeps_garbage.then(|| self.kept_below.unwrap_or_else(|| shared.next_number()));
-        shared.jobs.is_nearly_full.store(self.is_under_pressure() || need.taken > NEARLY_FULL, Ordering::Relaxed);
+        let until_check = (pool_space.spare_bytes / SPARE_DIVISOR).clamp(shared.tuning.segment_bytes, interval);
+        (self.pool_space, self.check_at_bytes) = (pool_space, volume.written_bytes + until_check);
+        self.kept_below = pool_space.keeps_garbage.then(|| self.kept_below.unwrap_or_else(|| shared.next_number()));
+        shared.jobs.is_nearly_full.store(self.is_under_pressure() || pool_space.taken > NEARLY_FULL, Ordering::Relaxed);
         let is_quiet = self.is_quiet(volume.next_batch);
-        let makes_room =
-            need.taken > BURST_ROOM_FROM && self.load.is_light(volume.written_bytes, shared.tuning.segment_bytes);
+        let prepares_for_burst = pool_space.taken > BURST_SPACE_FROM
+            && self.load.is_light(volume.written_bytes, shared.tuning.segment_bytes);
         let is_thorough =
-            (has_garbage(index) || self.has_released) && (is_quiet || makes_room) && !self.has_rewrites(shared);
-        let limits = limits(shared, need, is_thorough);
+            (has_garbage(index) || self.has_released) && (is_quiet || prepares_for_burst) && !self.has_rewrites(shared);
+        let limits = limits(shared, pool_space, is_thorough);
         let is_outdated = volume.checkpoints.trimmed_bytes() >= shared.tuning.segment_bytes
             || volume.checkpoints.bytes_since(volume.written_bytes) >= interval.max(stored / PASS_DIVISOR);
         let is_awaited = shared.settings.is_recount_requested.load(Ordering::Relaxed);
         self.moving = None;
-        let needs_checkpoint = self.recount.advance(volume, need, is_quiet) || self.is_under_pressure() && is_outdated;
+        let needs_checkpoint =
+            self.recount.advance(volume, pool_space, is_quiet) || self.is_under_pressure() && is_outdated;
         let is_scan_brief = self.recount.is_scanning() && index.is_cheap_to_scan() && !self.has_scanned;
         if !needs_checkpoint && is_scan_brief && self.is_under_pressure() && !self.is_urgent() {
             // It will show better victims, and its end wakes the cleaner.
@@ -474,7 +475,7 @@ impl Cleaner {
         if needs_checkpoint {
             shared.jobs.is_stuck.store(self.has_failed, Ordering::Relaxed);
             // Much garbage is not counted until the next checkpoint.
-            (self.stage, self.freeing_space) = (Stage::Idle, Some(store.make_room()));
+            (self.stage, self.freeing_space) = (Stage::Idle, Some(store.begin_freeing()));
             return volume.checkpoints.schedule_for_space(cx);
         }
         self.has_scanned = false;
@@ -523,7 +524,7 @@ impl Cleaner {
             // Nothing frees space that slower guests could wait for.
             self.pace.lift();
         }
-        if victims.is_empty() && is_time && !need.keeps_garbage {
+        if victims.is_empty() && is_time && !pool_space.keeps_garbage {
             self.regions = self.plan_rewrite(volume, bytes_max);
             if !self.regions.is_empty() {
                 self.purpose = Purpose::Rewrite { bytes_max };
@@ -531,12 +532,12 @@ impl Cleaner {
             }
         }
         if victims.is_empty() || !is_time && self.purpose == Purpose::Garbage {
-            tracing::debug!(volume = %shared.id, ?need, ?limits, "nothing is worth cleaning");
+            tracing::debug!(volume = %shared.id, ?pool_space, ?limits, "nothing is worth cleaning");
             return self.found_nothing(cx);
         }
-        tracing::debug!(volume = %shared.id, victims = victims.len(), pressure = need.pressure, "cleaning");
+        tracing::debug!(volume = %shared.id, victims = victims.len(), pressure = pool_space.pressure, "cleaning");
         if self.is_under_pressure() {
-            self.freeing_space = Some(store.make_room());
+            self.freeing_space = Some(store.begin_freeing());
         }
         let (shared, needs_garbage) = (Arc::clone(shared), self.purpose == Purpose::Garbage || self.is_migrating());
         self.spawn_step(cx, async move { Step::Surveyed(copy::survey(&shared, victims, needs_garbage).await) });
@@ -552,15 +553,17 @@ impl Cleaner {
         let kept = (limits.copied_bytes_max / ratio).min(limits.space_bytes_max)
             + self.gained_bytes / 2
             + HEADROOM_SEGMENTS * shared.tuning.segment_bytes;
-        let bytes = self.need.spare_bytes.saturating_sub(kept).saturating_add(self.gained_bytes);
+        let bytes = self.pool_space.spare_bytes.saturating_sub(kept).saturating_add(self.gained_bytes);
         self.pace.grant(shared.env.now(), bytes.saturating_mul(ratio).max(shared.tuning.segment_bytes));
     }
 
     fn found_nothing(&mut self, cx: &Context) {
         let shared = &cx.shared;
         self.stage = Stage::Idle;
-        let is_hindered =
-            self.need.keeps_garbage || !self.may_copy(shared) || !self.unreadable.is_empty() || self.met_unavailable;
+        let is_hindered = self.pool_space.keeps_garbage
+            || !self.may_copy(shared)
+            || !self.unreadable.is_empty()
+            || self.met_unavailable;
         self.is_finished = shared.is_settled() && !is_hindered && !self.is_urgent() && !shared.index.has_unwanted();
         let retries = self.met_unavailable && self.may_copy(shared);
         if retries {
@@ -569,7 +572,7 @@ impl Cleaner {
         let recalls = shared.store.cooling() == Cooling::Back && shared.index.bytes_to_recall() > 0;
         // Repairs may fill a device, and then need moves to continue.
         let may_move = self.is_urgent() && shared.index.hole_count() > 0;
-        if retries || recalls || may_move || self.need.keeps_garbage || shared.index.has_unwanted() {
+        if retries || recalls || may_move || self.pool_space.keeps_garbage || shared.index.has_unwanted() {
             // Space was short, a node is offline or garbage is kept, and no event reports the end of that.
             cx.after(self.next_backoff(shared), Event::Clean(CleanEvent::Timer));
         }
@@ -664,7 +667,7 @@ impl Cleaner {
                 self.pause(volume.cx, if self.is_urgent() { BACKOFF } else { volume.cx.shared.tuning.clean_after });
             }
         }
-        match self.is_under_pressure() || self.need.taken > NEARLY_FULL || self.purpose != Purpose::Garbage {
+        match self.is_under_pressure() || self.pool_space.taken > NEARLY_FULL || self.purpose != Purpose::Garbage {
             true => volume.checkpoints.schedule_for_space(volume.cx),
             false => volume.checkpoints.schedule_reclaim(volume.cx),
         }

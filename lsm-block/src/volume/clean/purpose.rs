@@ -39,7 +39,7 @@ impl Cleaner {
         let sizes: Vec<_> = all.iter().map(|one| (one.pg, one.bytes)).collect();
         let count_max = (limits.copied_bytes_max / shared.tuning.segment_bytes) as usize;
         let Some(plan) = shared.store.plan_move(&sizes, count_max) else { return Vec::new() };
-        (self.purpose, self.moving) = (Purpose::Move(plan.target), plan.turn);
+        (self.purpose, self.moving) = (Purpose::Move(plan.target), plan.permit);
         let chosen = plan.segments.into_iter().filter(|_| self.moving.is_some()).map(|at| all[at]);
         fitting(chosen, limits).map(|one| one.number).collect()
     }
@@ -47,12 +47,12 @@ impl Cleaner {
     /// The victims of a sample, if one is due. They are spread evenly over the doubtful bytes.
     pub(super) fn plan_sample(&mut self, shared: &Shared, limits: PassLimits, is_awaited: bool) -> Vec<u64> {
         // A guess costs redundancy only if a write depends on it.
-        let is_wanted = is_awaited || self.is_under_pressure() && self.need.offline_part <= 0.0;
+        let is_wanted = is_awaited || self.is_under_pressure() && self.pool_space.offline_part <= 0.0;
         if !is_wanted || shared.unsampled_bytes() == 0 {
             return Vec::new();
         }
         // In a full pool, the stand-ins of its copies would take space that nothing returns.
-        if self.need.stand_in_part > 0.0 && self.is_urgent() {
+        if self.pool_space.stand_in_part > 0.0 && self.is_urgent() {
             return Vec::new();
         }
         let all = self.cleanable(shared, limits, Sample::Doubtful);

@@ -1,7 +1,7 @@
 //! Decides when a volume counts its garbage, with a checkpoint or a scan (docs/design/space.md#accounting).
 
 use super::{CleanEvent, Handles};
-use crate::store::Need;
+use crate::store::PoolSpace;
 use crate::volume::context::{Context, Event};
 use crate::volume::shared::Shared;
 use std::sync::Arc;
@@ -32,17 +32,17 @@ impl Recount {
     }
 
     /// Begins a scan if one is due, and returns whether a checkpoint is.
-    pub(super) fn advance(&mut self, volume: &Handles, need: Need, is_quiet: bool) -> bool {
+    pub(super) fn advance(&mut self, volume: &Handles, pool_space: PoolSpace, is_quiet: bool) -> bool {
         let (shared, index) = (&volume.cx.shared, &volume.cx.shared.index);
-        let is_exact =
-            shared.settings.is_recount_requested.swap(false, Ordering::Relaxed) || is_quiet && need.part >= 1.0;
+        let is_exact = shared.settings.is_recount_requested.swap(false, Ordering::Relaxed)
+            || is_quiet && pool_space.shortage >= 1.0;
         let tolerated = match is_exact {
             true => index.space_use(0).needed_bytes / UNCOUNTED_DIVISOR_EXACT,
             false => index.stored_bytes().max(shared.tuning.segment_bytes) / UNCOUNTED_DIVISOR,
         };
-        let is_needed = is_exact || need.pressure > 0.0;
+        let is_needed = is_exact || pool_space.pressure > 0.0;
         let is_affordable = index.is_cheap_to_scan() && (is_quiet || index.newest_pin() > 0);
-        let shown = if need.taken > SHOWN_FROM {
+        let shown = if pool_space.taken > SHOWN_FROM {
             tolerated.max(index.stored_bytes() / UNCOUNTED_DIVISOR_SHOWN)
         } else {
             u64::MAX
@@ -57,7 +57,7 @@ impl Recount {
 
         let (bytes, has_delta) = (index.unregistered_bytes(shared.open.size().1), index.delta_bytes() > 0);
         // However little an open segment holds, its journal takes whole extents.
-        let holds_journal = has_delta && is_quiet && need.part > 0.0;
+        let holds_journal = has_delta && is_quiet && pool_space.shortage > 0.0;
         // A busy volume always has something to count, and must clean in between.
         if std::mem::take(&mut self.has_just_counted) && has_delta && !is_quiet
             || !holds_journal && (bytes <= tolerated || !(is_exact || is_needed && is_quiet))

@@ -8,7 +8,7 @@ use xsan_types::SegmentName;
 impl Cleaner {
     /// Chooses the victims that free space, or show or place it better. `is_awaited`: a write depends on exact figures.
     pub(super) fn plan_cleaning(&mut self, shared: &Shared, limits: PassLimits, is_awaited: bool) -> Vec<u64> {
-        if self.need.keeps_garbage {
+        if self.pool_space.keeps_garbage {
             return self.gaining_victims(shared, limits);
         }
         let sample = self.plan_sample(shared, limits, is_awaited);
@@ -21,15 +21,17 @@ impl Cleaner {
 
     /// A copy needs the redundancy of its best source, so segments that need stand-ins take turns with those that need none.
     fn gaining_victims(&mut self, shared: &Shared, limits: PassLimits) -> Vec<u64> {
-        let (store, need) = (&shared.store, self.need);
-        let Some(most) = need.copies_survive else { return self.victims_among(shared, limits, |_| true) };
+        let (store, pool_space) = (&shared.store, self.pool_space);
+        let Some(most) = pool_space.copies_survive else { return self.victims_among(shared, limits, |_| true) };
         // The witness soon has no space for stand-ins.
         let first = store.relies_on_witness() || !self.took_bare;
-        for is_bare in [first, !first].into_iter().filter(|is_bare| !is_bare || need.bare_copies_survive.is_some()) {
-            let copy_weight = if is_bare { 1.0 - need.offline_part } else { limits.copy_weight };
+        for is_bare in
+            [first, !first].into_iter().filter(|is_bare| !is_bare || pool_space.bare_copies_survive.is_some())
+        {
+            let copy_weight = if is_bare { 1.0 - pool_space.offline_part } else { limits.copy_weight };
             let victims = self.victims_among(shared, PassLimits { copy_weight, ..limits }, |name| {
                 let survives = store.redundancy(name);
-                survives <= most && (Some(survives) <= need.bare_copies_survive) == is_bare
+                survives <= most && (Some(survives) <= pool_space.bare_copies_survive) == is_bare
             });
             if !victims.is_empty() {
                 self.took_bare = is_bare;

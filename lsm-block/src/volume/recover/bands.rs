@@ -107,7 +107,7 @@ impl Recovery<'_> {
             Err(StoreError::Corrupt { .. } | StoreError::NotFound) => match store.group_loss(rows.pg).await {
                 GroupLoss::Tolerated if !is_flushed() => Found::Doubtful,
                 GroupLoss::Failed(device) => Found::Unreachable(StoreError::Unavailable { device }),
-                GroupLoss::Tolerated | GroupLoss::GivenUp => Found::Lost(
+                GroupLoss::Tolerated | GroupLoss::MarkedLost => Found::Lost(
                     OpenRows { name: segment, bytes: band.segment_bytes() },
                     blocks_of(header, segment, band),
                 ),

@@ -70,11 +70,11 @@ impl<'a> Scan<'a> {
 
     /// The next record; `None` at the end of the log.
     pub async fn next(&mut self) -> Result<Option<Replayed>, VolumeError> {
-        let mut away = None;
+        let mut offline = None;
         let count = self.sources.len();
-        for turn in 0..2 * count {
+        for attempt in 0..2 * count {
             // Patching reads sector by sector, so it comes last.
-            let (source, may_patch) = (turn % count, turn >= count);
+            let (source, may_patch) = (attempt % count, attempt >= count);
             if may_patch && self.sources[source].1.failed_until <= self.offset {
                 continue;
             }
@@ -85,11 +85,11 @@ impl<'a> Scan<'a> {
                     return Ok(Some(record));
                 }
                 Ok(None) => {}
-                Err(error) => away = Some(error),
+                Err(error) => offline = Some(error),
             }
         }
         // The log ends only where every source was asked: one that does not answer now may hold the next record.
-        if let Some(error) = away {
+        if let Some(error) = offline {
             return Err(error);
         }
         // Nor does it end before what the members know that they have written: that is damage.
@@ -182,7 +182,7 @@ impl<'a> Scan<'a> {
         }
         let mut joined = Vec::new();
         'sectors: for at in (offset..offset + length).step_by(SECTOR_BYTES as usize) {
-            let mut away = None;
+            let mut offline = None;
             for other in (source..self.sources.len()).chain(0..source) {
                 match self.bytes(other, at, SECTOR_BYTES.min(offset + length - at)).await {
                     Ok(Some(sector)) => {
@@ -190,10 +190,10 @@ impl<'a> Scan<'a> {
                         continue 'sectors;
                     }
                     Ok(None) => {}
-                    Err(error) => away = Some(error),
+                    Err(error) => offline = Some(error),
                 }
             }
-            return away.map_or(Ok(None), Err);
+            return offline.map_or(Ok(None), Err);
         }
         Ok(Some(Buf::copied(&joined)))
     }

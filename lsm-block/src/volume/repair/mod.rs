@@ -171,7 +171,7 @@ impl ShardRepair {
     /// Starts as many repairs as the store can use.
     pub(super) fn start_next(&mut self, cx: &Context) {
         let Shared { index, store, losses, .. } = &*cx.shared;
-        let at_once = store.fills_at_once();
+        let at_once = store.repairs_at_once();
         while self.queue.running.len() < at_once
             && let Some(Waiting { survives, number, holes, .. }) = self.queue.pop()
         {
@@ -186,7 +186,7 @@ impl ShardRepair {
             }
             self.queue.begin(number, holes);
             let requested = record.holes;
-            let repair = store.fill_holes(record.sealed.name, record.sealed.bytes, Holes(requested.clone()));
+            let repair = store.repair_holes(record.sealed.name, record.sealed.bytes, Holes(requested.clone()));
             let repair = losses.confirm_repair(number, repair);
             cx.push(async move { Event::Repaired(RepairResult { number, requested, remaining: repair.await }) });
         }

@@ -180,7 +180,7 @@ pub(super) fn free_shards(cx: &Context, names: Vec<SegmentName>) {
 
 /// Copies a segment to the bucket, and verifies every block.
 async fn upload(shared: &Arc<Shared>, sealed: &SealedSegment) -> Result<(), VolumeError> {
-    let _permit = shared.store.turn(Work::Cooling).await;
+    let _permit = shared.store.admit(Work::Cooling).await;
     // The work of an owner that has been replaced would be wasted.
     confirm(shared).await?;
     // The name is not deleted meanwhile (R5).

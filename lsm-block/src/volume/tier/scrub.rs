@@ -73,7 +73,7 @@ impl ColdSegments {
     /// It is unknown whether the segment is intact.
     pub async fn check(&self, sealed: &SealedSegment) -> Result<Option<Range<u32>>, VolumeError> {
         // A permit is not held while the bucket is read: a bucket that hangs must not delay repairs.
-        drop(self.store.turn(Work::Scrub).await);
+        drop(self.store.admit(Work::Scrub).await);
         let footer = match read_footer(&self.decompressor, sealed, Tier::Cold, WantedBy::Background).await {
             Ok((footer, ..)) => footer,
             Err(error) if error.kind() == ErrorKind::Corrupt => return Ok(Some(0..sealed.blocks() as u32)),

@@ -134,7 +134,7 @@ impl Writer {
             false if seals() => Activity::Sealing,
             false => Activity::Busy,
         };
-        self.selector.note(self.shared.env.now(), activity, self.shared.tuning.way_turn);
+        self.selector.note(self.shared.env.now(), activity, self.shared.tuning.path_trial);
     }
 }
 

@@ -334,7 +334,9 @@ impl RowSeal {
             self.shared.open.note_stranded(self.name, self.shared.env.now());
         }
         match read {
-            Err(StoreError::NotFound) if is_loss_sure || store.group_loss(self.name.pg).await == GroupLoss::GivenUp => {
+            Err(StoreError::NotFound)
+                if is_loss_sure || store.group_loss(self.name.pg).await == GroupLoss::MarkedLost =>
+            {
                 Ok(None)
             }
             read => read.map(Some),

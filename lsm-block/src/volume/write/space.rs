@@ -44,7 +44,7 @@ impl Writer {
 
     pub fn wait_for_space(&mut self) {
         self.space.is_checking = true;
-        let (env, space) = (self.shared.env.clone(), self.shared.store.room());
+        let (env, space) = (self.shared.env.clone(), self.shared.store.wait_for_space());
         self.cx.push(async move { Event::SpaceChecked { found: env.timeout(WAITS_FOR, space).await.is_some() } });
     }
 
@@ -64,7 +64,7 @@ impl Writer {
             return;
         }
         let now = self.shared.env.now();
-        let is_freeing = is_freeing || now.since(self.space.freed) < WAITS_FOR || self.shared.store.makes_room();
+        let is_freeing = is_freeing || now.since(self.space.freed) < WAITS_FOR || self.shared.store.is_freeing_space();
         let limit = match (is_freeing, self.space.was_refused) {
             (true, _) => self.shared.tuning.io_timeout,
             (false, true) => WAITS_FOR,

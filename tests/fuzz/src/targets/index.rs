@@ -9,7 +9,7 @@ use crate::{Dice, Outcome, Target, shape_of};
 use lsm_block::index::{Change, Found, Index, IndexError, PageCache, Place, Upkeep};
 use lsm_block::segment::Band;
 use lsm_block::segment::tags::Protection;
-use lsm_block::store::{Cooling, CopyOf, GroupLoss, Home, Need, Permit, Work};
+use lsm_block::store::{Cooling, CopyOf, GroupLoss, Home, Permit, PoolSpace, Work};
 use lsm_block::{Holes, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult};
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -189,17 +189,17 @@ impl SegmentStore for Shelf {
     fn shortages(&self) -> tokio::sync::watch::Receiver<u64> {
         tokio::sync::watch::Sender::new(0).subscribe()
     }
-    fn makes_room(&self) -> bool {
+    fn is_freeing_space(&self) -> bool {
         false
     }
-    fn make_room(&self) -> Permit {
+    fn begin_freeing(&self) -> Permit {
         Box::new(())
     }
-    fn turn(&self, _: Work) -> BoxFuture<'static, Permit> {
+    fn admit(&self, _: Work) -> BoxFuture<'static, Permit> {
         Box::pin(async { Box::new(()) as Permit })
     }
-    fn need(&self) -> BoxFuture<'static, Need> {
-        Box::pin(ready(Need::default()))
+    fn pool_space(&self) -> BoxFuture<'static, PoolSpace> {
+        Box::pin(ready(PoolSpace::default()))
     }
     fn lacks_band(&self, _: SegmentName, _: Band) -> BoxFuture<'static, bool> {
         Box::pin(ready(false))
@@ -287,7 +287,7 @@ impl SegmentStore for Shelf {
     fn is_full(&self) -> bool {
         false
     }
-    fn room(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_space(&self) -> BoxFuture<'static, ()> {
         Box::pin(ready(()))
     }
     fn map_epoch(&self) -> Epoch {
@@ -302,10 +302,10 @@ impl SegmentStore for Shelf {
     fn survives(&self, _: PgId, _: &[ShardIndex]) -> usize {
         0
     }
-    fn fills_at_once(&self) -> usize {
+    fn repairs_at_once(&self) -> usize {
         1
     }
-    fn fill_holes(&self, _: SegmentName, _: u64, _: Holes) -> StoreResult<Holes> {
+    fn repair_holes(&self, _: SegmentName, _: u64, _: Holes) -> StoreResult<Holes> {
         refuse()
     }
     fn open_rows(&self, _: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {

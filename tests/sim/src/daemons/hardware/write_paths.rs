@@ -68,7 +68,7 @@ pub fn compare_write_paths(selection: &Selection, mut report: impl FnMut(PathRow
     for &disk in &selection.profiles {
         let mut options = HostOptions::default();
         if disk.mechanics.is_none() {
-            options.tuning.way_turn /= FLASH_TIME_DIVISOR;
+            options.tuning.path_trial /= FLASH_TIME_DIVISOR;
         }
         let mut without = BTreeMap::new();
         for path in HostOptions::WRITE_PATHS {

@@ -1,4 +1,4 @@
-//! Full devices (docs/design/space.md#the-device-reserve). One that refuses new data is left alone as far as others have room.
+//! Full devices (docs/design/space.md#the-device-reserve). One that refuses new data is left alone as far as others have space.
 //! What an owner has taken on already goes into its reserve.
 
 use crate::balance::{Balance, Level, Levels};
@@ -6,7 +6,7 @@ use crate::pool::Shared;
 use crate::stand_ins;
 use crate::view::{Link, View};
 use futures::future::join_all;
-use lsm_block::store::{Move, Need, Permit};
+use lsm_block::store::{Move, Permit, PoolSpace};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::DropGuard;
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use xsan_env::{Moment, Mutex};
 use xsan_types::{DeviceId, PgId};
 use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, Priority, Room};
 
-/// Between two looks for room, while somebody waits for it.
+/// Between two looks for space, while somebody waits for it.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(200);
-/// Room that came back so recently means that more may come.
+/// Space that came back so recently means that more may come.
 const GROWS_FOR: Duration = Duration::from_secs(5);
 /// Between two attempts to write into a reserve that is used up: seals that run give some back.
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(100);
@@ -28,7 +28,7 @@ const TRIES: u32 = 100;
 const HIGH_PRESSURE: f64 = 0.5;
 
 /// One in so many moves is postponed at random.
-const TURNS_PER_SKIP: u64 = 4;
+const MOVES_PER_SKIP: u64 = 4;
 
 /// What a pool knows of full devices.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub(crate) struct Full {
     silent: Mutex<BTreeSet<DeviceId>>,
     /// How full the others were.
     levels: Mutex<Levels>,
-    /// See [`Move::turn`].
+    /// See [`Move::permit`].
     moving: Arc<AsyncMutex<()>>,
     /// See [`crate::Pool::waive_stand_ins`]. `None`: the leader has not said.
     pub(crate) waiver: Mutex<Option<bool>>,
@@ -50,8 +50,8 @@ pub(crate) struct Full {
     sectors: Mutex<BTreeMap<DeviceId, u32>>,
     /// When one had more than before.
     grew: Mutex<Moment>,
-    /// Volumes of this process that are making room.
-    makers: AtomicUsize,
+    /// Volumes of this process that are freeing space.
+    freeing: AtomicUsize,
     /// Every placement group has a full device.
     everywhere: AtomicBool,
     /// The pressure was high, and has not ended since.
@@ -67,7 +67,7 @@ pub(crate) struct Full {
 }
 
 impl Full {
-    /// What is left of the device of a group that has least, as far as it is known. One that is away says nothing.
+    /// What is left of the device of a group that has least, as far as it is known. One that is offline says nothing.
     pub(crate) fn left_in(&self, view: &View, group: u32) -> u64 {
         let left = self.left.lock();
         let up = view.devices_of(group).filter(|device| view.link(*device).is_some_and(|link| link.up));
@@ -101,7 +101,7 @@ impl Full {
 
     /// That of copies, and of the volumes' background reads. Guests depend on them while a volume of this process is freeing space.
     pub(crate) fn cleaning_priority(&self) -> Priority {
-        if self.makers.load(Ordering::Relaxed) > 0 { Priority::Writes } else { Priority::Low }
+        if self.freeing.load(Ordering::Relaxed) > 0 { Priority::Writes } else { Priority::Low }
     }
 
     pub(crate) fn is_under_pressure(&self) -> bool {
@@ -123,11 +123,11 @@ impl Full {
 }
 
 impl Shared {
-    /// Asks a device what room it has, and takes note if it is full. One that does not answer has other troubles.
-    pub(crate) async fn ask_for_room(&self, link: &Link) -> Option<DeviceStatus> {
+    /// Asks a device what space it has, and takes note if it is full. One that does not answer has other troubles.
+    pub(crate) async fn ask_for_space(&self, link: &Link) -> Option<DeviceStatus> {
         let statuses = link.node.devices().await.unwrap_or_default();
         let status = statuses.into_iter().find(|status| status.device == link.device);
-        self.note_room(link.device, status);
+        self.note_space(link.device, status);
         status
     }
 
@@ -138,11 +138,11 @@ impl Shared {
         let claims = &self.full.claimed;
         let claimed = *claims.lock().entry(link.device).and_modify(|sum| *sum += bytes).or_insert(bytes);
         let claim = DropGuard::new(link.device, move |device| *claims.lock().entry(device).or_default() -= bytes);
-        let status = self.ask_for_room(link).await.ok_or(NodeError::Unavailable)?;
+        let status = self.ask_for_space(link).await.ok_or(NodeError::Unavailable)?;
         if status.for_copies() >= claimed + spared { Ok(claim) } else { Err(NodeError::NoSpace) }
     }
 
-    fn note_room(&self, device: DeviceId, status: Option<DeviceStatus>) {
+    fn note_space(&self, device: DeviceId, status: Option<DeviceStatus>) {
         if let Some(status) = &status {
             self.full.note(status, self.env.now());
         }
@@ -152,53 +152,53 @@ impl Shared {
             if is_full { devices.insert(device) } else { devices.remove(&device) }
         };
         if is_news {
-            self.judge_room(&self.view());
+            self.judge_space(&self.view());
             tracing::info!(%device, is_full, everywhere = self.full.is_everywhere(), "free space has changed");
             let has_other_class = || self.view().links().iter().any(|link| !link.is_eligible);
             if (is_full || has_other_class()) && !self.full.is_everywhere() {
-                // Journals move to where there is room, and back to their class.
+                // Journals move to where there is space, and back to their class.
                 self.report_changes();
             }
         }
     }
 
     /// Asks all devices that were full.
-    pub(crate) async fn look_for_room(&self) {
+    pub(crate) async fn look_for_space(&self) {
         let view = self.view();
         let devices: Vec<DeviceId> = self.full.devices.lock().iter().copied().collect();
         for device in devices {
             match view.link(device) {
-                Some(link) => drop(self.ask_for_room(link).await),
+                Some(link) => drop(self.ask_for_space(link).await),
                 None => drop(self.full.devices.lock().remove(&device)),
             }
         }
-        self.judge_room(&view);
+        self.judge_space(&view);
     }
 
-    /// How much new data needs room: the mean over placement groups. Each is as full as its fullest device. Devices that do
+    /// How much new data needs space: the mean over placement groups. Each is as full as its fullest device. Devices that do
     /// not answer say nothing.
-    pub(crate) async fn need(&self) -> Need {
+    pub(crate) async fn pool_space(&self) -> PoolSpace {
         let view = self.view();
         let answers = join_all(view.nodes_up().into_iter().map(|node| node.devices())).await;
         let statuses = answers.into_iter().flatten().flatten();
         let statuses: BTreeMap<DeviceId, DeviceStatus> = statuses.map(|status| (status.device, status)).collect();
-        statuses.values().for_each(|status| self.note_room(status.device, Some(*status)));
+        statuses.values().for_each(|status| self.note_space(status.device, Some(*status)));
         let mut levels: Levels = statuses.iter().map(|(device, status)| (*device, Level::of(status))).collect();
         let statuses: BTreeMap<DeviceId, DeviceStatus> =
             statuses.iter().map(|(device, status)| (*device, self.full.without_rebuild_reserve(status))).collect();
         let groups =
             || view.best.iter().map(|&group| view.devices_of(group).filter_map(|device| statuses.get(&device)));
-        let needs = groups().map(|devices| devices.map(DeviceStatus::need).fold(0.0, f64::max));
-        let part = needs.sum::<f64>() / view.best.len().max(1) as f64;
+        let shortages = groups().map(|devices| devices.map(DeviceStatus::need).fold(0.0, f64::max));
+        let shortage = shortages.sum::<f64>() / view.best.len().max(1) as f64;
         let pressures = groups().map(|devices| devices.map(DeviceStatus::pressure).fold(0.0, f64::max));
         let pressure = pressures.sum::<f64>() / view.best.len().max(1) as f64;
         self.note_pressure(pressure);
         // While writes wait, any garbage is worth cleaning. A small device is full before it reports much need.
-        let part = if self.full.is_everywhere() && pressure >= 1.0 { 1.0 } else { part };
+        let shortage = if self.full.is_everywhere() && pressure >= 1.0 { 1.0 } else { shortage };
         let spare: u64 =
             groups().filter_map(|devices| devices.map(DeviceStatus::spare_bytes).min()).fold(0, u64::saturating_add);
         let spare_bytes = (spare / view.best.len().max(1) as u64).saturating_mul(self.scheme().k() as u64);
-        // Copies go where new segments go: to any group without a full device, or else to the one with most room.
+        // Copies go where new segments go: to any group without a full device, or else to the one with most space.
         let full = self.full.devices.lock().clone();
         let left = |group: &&u32| self.full.left_in(&view, **group);
         let open = view.best.iter().filter(|group| !view.lies_on(**group, &full)).map(|group| left(&group)).min();
@@ -217,15 +217,15 @@ impl Shared {
         let width = self.scheme().width();
         let online: Vec<usize> = view.best.iter().map(|&group| self.full.online_in(&view, group)).collect();
         let offline_part = 1.0 - online.iter().sum::<usize>() as f64 / (online.len() * width).max(1) as f64;
-        Need {
-            part,
+        PoolSpace {
+            shortage,
             pressure,
             spare_bytes,
             taken,
             offline_part,
             keeps_garbage: self.garbage.is_kept(),
             copy_bytes: left.saturating_mul(self.scheme().k() as u64),
-            ..stand_ins::need(self, &view, &online, responds)
+            ..stand_ins::pool_space(self, &view, &online, responds)
         }
     }
 
@@ -244,13 +244,13 @@ impl Shared {
         let segments: Vec<_> = segments.iter().map(shards).collect::<Option<_>>()?;
         let (target, segments) = Balance { levels, groups }.plan(targets, &segments, count_max)?;
         // Hosts that plan from the same levels could undo each other's moves without end.
-        let is_skipped = self.env.random().is_multiple_of(TURNS_PER_SKIP);
-        let turn = Arc::clone(&self.full.moving)
+        let is_skipped = self.env.random().is_multiple_of(MOVES_PER_SKIP);
+        let permit = Arc::clone(&self.full.moving)
             .try_lock_owned()
             .ok()
             .filter(|_| !is_skipped)
-            .map(|turn| Box::new(turn) as Permit);
-        Some(Move { target: PgId { pool: self.config.id, index: target as u32 }, segments, turn })
+            .map(|permit| Box::new(permit) as Permit);
+        Some(Move { target: PgId { pool: self.config.id, index: target as u32 }, segments, permit })
     }
 
     fn note_pressure(&self, pressure: f64) {
@@ -262,23 +262,23 @@ impl Shared {
         }
     }
 
-    /// Counts a volume as making room until the result is dropped.
-    pub(crate) fn make_room(self: &Arc<Self>) -> Permit {
-        self.full.makers.fetch_add(1, Ordering::Relaxed);
-        Box::new(DropGuard::new(Arc::clone(self), |shared| _ = shared.full.makers.fetch_sub(1, Ordering::Relaxed)))
+    /// Counts a volume as freeing space until the result is dropped.
+    pub(crate) fn begin_freeing(self: &Arc<Self>) -> Permit {
+        self.full.freeing.fetch_add(1, Ordering::Relaxed);
+        Box::new(DropGuard::new(Arc::clone(self), |shared| _ = shared.full.freeing.fetch_sub(1, Ordering::Relaxed)))
     }
 
-    /// Whether room is being made, by volumes of this process or others.
-    pub(crate) fn makes_room(&self) -> bool {
+    /// Whether space is being freed, by volumes of this process or others.
+    pub(crate) fn is_freeing_space(&self) -> bool {
         let grew = *self.full.grew.lock();
-        self.full.makers.load(Ordering::Relaxed) > 0 || self.env.now().since(grew) < GROWS_FOR
+        self.full.freeing.load(Ordering::Relaxed) > 0 || self.env.now().since(grew) < GROWS_FOR
     }
 
     /// Completes when new data has a place.
-    pub(crate) async fn room(&self) {
+    pub(crate) async fn wait_for_space(&self) {
         let _looking = self.full.looking.lock().await;
         while self.full.is_everywhere() {
-            self.look_for_room().await;
+            self.look_for_space().await;
             if self.full.is_everywhere() {
                 self.env.sleep(LOOK_AGAIN_AFTER).await;
             }
@@ -286,7 +286,7 @@ impl Shared {
     }
 }
 
-/// Writes `bytes` that their owner has taken on: where there is no room for new data into the reserve, and if that is used up a little
+/// Writes `bytes` that their owner has taken on: where there is no space for new data into the reserve, and if that is used up a little
 /// later. The first attempt starts at once. `NoSpace` comes from a device that is not full itself but lies in a full file system, or when
 /// it takes too long.
 pub(crate) fn insist<T: Send + 'static>(
@@ -303,7 +303,7 @@ pub(crate) fn insist<T: Send + 'static>(
         let mut answer = first.await;
         let (mut tries, mut asked_for_all) = (0, false);
         while matches!(answer, Err(NodeError::NoSpace)) && tries < TRIES {
-            let status = shared.ask_for_room(&link).await.ok_or(NodeError::Unavailable)?;
+            let status = shared.ask_for_space(&link).await.ok_or(NodeError::Unavailable)?;
             if asked_for_all && status.has_room() {
                 break;
             }
