@@ -457,10 +457,6 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn discard(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
         self.delete(segments)
     }
-    /// Whether the store itself throttles repair. A pool never does: its devices do, and report that.
-    fn gives_way(&self) -> bool {
-        false
-    }
 
     /// What becomes of segments that nobody touches.
     fn cooling(&self) -> Cooling;

@@ -489,17 +489,10 @@ impl Volume {
         self.shared.encryption()
     }
 
-    /// Small writes may go as bands from now on (docs/design/writes.md#rows-and-bands).
-    /// Every host that may take the volume over must know them.
-    pub fn allow_bands(&self) {}
-
     /// Uses the hot stream however full the pool is. For the simulator, whose devices are too small to be nearly full for long.
     pub fn always_separate_lifetimes(&self) {
         self.shared.settings.always_separates_lifetimes.store(true, Ordering::Relaxed);
     }
-
-    /// Garbage in pinned segments may be reclaimed from now on (docs/design/space.md#packs). Every host must be able to read packs.
-    pub fn allow_packing(&self) {}
 
     /// Makes it seal segments at this size, but at least 1 MiB, and keep about a quarter of that in flight.
     pub fn limit_unsealed(&self, bytes: u64) {
@@ -526,9 +519,6 @@ impl Volume {
         let set = Arc::clone(&self.shared.set.borrow());
         write::can_leave_departing(&self.shared, &set, &[])
     }
-
-    /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.
-    pub fn allow_list_corrections(&self) {}
 
     /// What pins hold, as of the last checkpoint. Waits until their live lists are read.
     pub fn held(&self) -> BoxFuture<'static, Held> {

@@ -266,8 +266,6 @@ pub struct VolumeStatus {
     pub segments_lost: usize,
     /// Bytes of segments a second whose missing positions are filled; 0: not known.
     pub repair_rate: u64,
-    /// Repair rests between its turns, because guests were slowed.
-    pub repair_gives_way: bool,
     /// The volume was opened, or nodes have changed, and what they hold has not been compared with what they should hold since: positions
     /// may be missing that are not counted.
     pub unchecked: bool,
@@ -819,7 +817,6 @@ impl Shared {
             segments_with_holes: self.open.stranded().len() + self.index.hole_count(),
             segments_lost: self.segments_lost(),
             repair_rate: self.jobs.repair_rate.lock().expect("rate lock").at(self.env.now()),
-            repair_gives_way: self.store.gives_way(),
             unchecked,
             checked_epoch,
             open_segments,

@@ -31,8 +31,6 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_secs(30);
 /// When a pool writes stand-ins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StandIns {
-    /// As [`Self::IfSpace`].
-    Off,
     /// New data goes without them while they are waived.
     #[default]
     IfSpace,
