@@ -39,6 +39,7 @@ pub fn volume_in_memory(store: &MemoryStore, blocks: u64) -> VolumeConfig {
         cache: Arc::default(),
         blocks: Arc::default(),
         memory: Arc::default(),
+        keys: None,
         ack: AckPolicy::Replicated,
         tuning: Tuning::default(),
     }

@@ -2,7 +2,6 @@
 
 pub mod stand_ins;
 
-use crate::encryption::Keys;
 use crate::segment::Band;
 use stand_ins::StandIn;
 use std::collections::BTreeMap;
@@ -634,9 +633,4 @@ pub trait Registers: Send + Sync + 'static {
 
     /// The blocks that are unfetched in a volume that has no checkpoint yet (P14); 0 if it has no source.
     fn source_blocks(&self, volume: VolumeId) -> u64;
-
-    /// The keys of encrypted volumes. See [`VolumeConfig::with_keys`](crate::VolumeConfig::with_keys).
-    fn keys(&self) -> Option<Arc<dyn Keys>> {
-        None
-    }
 }

@@ -152,6 +152,7 @@ async fn main() {
         cache: Arc::default(),
         blocks: Arc::default(),
         memory: Arc::default(),
+        keys: None,
         ack: AckPolicy::Replicated,
         tuning: Tuning {
             checkpoint_bytes: DISK_BYTES,

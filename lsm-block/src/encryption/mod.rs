@@ -7,11 +7,8 @@ mod cipher;
 
 pub use cipher::{Cipher, Encryptor};
 
-use crate::store::Registers;
 use ring::hkdf::{HKDF_SHA256, Prk};
-use std::sync::Arc;
-use xsan_env::runtime::BoxFuture;
-use xsan_types::{ChangeToken, CheckpointRef, Generation, Register, RegisterChange, RegisterError, VolumeId};
+use xsan_types::VolumeId;
 
 /// The key of one volume. It never changes.
 #[derive(Clone)]
@@ -68,52 +65,5 @@ impl EncryptionStatus {
     /// Whether neither the volume nor its snapshots have any plain data.
     pub fn is_complete(&self) -> bool {
         self.is_enabled && !self.is_converting && self.snapshot_plain_bytes == 0 && self.borrowed_plain_bytes == 0
-    }
-}
-
-/// Registers that also provide keys.
-pub(crate) struct WithKeys {
-    pub registers: Arc<dyn Registers>,
-    pub keys: Arc<dyn Keys>,
-}
-
-impl Registers for WithKeys {
-    fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
-        self.registers.read(volume)
-    }
-
-    fn last_known_checkpoint(&self, volume: VolumeId) -> Option<CheckpointRef> {
-        self.registers.last_known_checkpoint(volume)
-    }
-
-    fn change(
-        &self,
-        volume: VolumeId,
-        generation: Generation,
-        version: u64,
-        token: ChangeToken,
-        change: RegisterChange,
-    ) -> BoxFuture<'static, Result<Register, RegisterError>> {
-        self.registers.change(volume, generation, version, token, change)
-    }
-
-    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
-        self.registers.mark_suspect(volume, reason)
-    }
-
-    fn outage(
-        &self,
-        volume: VolumeId,
-        members: Vec<xsan_types::SetMember>,
-    ) -> BoxFuture<'static, crate::store::Outage> {
-        self.registers.outage(volume, members)
-    }
-
-    fn source_blocks(&self, volume: VolumeId) -> u64 {
-        self.registers.source_blocks(volume)
-    }
-
-    fn keys(&self) -> Option<Arc<dyn Keys>> {
-        Some(Arc::clone(&self.keys))
     }
 }

@@ -240,6 +240,7 @@ async fn a_512e_disk_replaces_a_member_with_512_byte_records_and_a_4kn_disk_does
             cache: Arc::default(),
             blocks: Arc::default(),
             memory: Arc::default(),
+            keys: None,
             ack: crate::AckPolicy::Replicated,
             tuning: crate::Tuning::default(),
         };

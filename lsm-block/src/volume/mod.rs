@@ -37,7 +37,7 @@ mod tier;
 mod write;
 
 use crate::BlockCache;
-use crate::encryption::{Cipher, EncryptionStatus, Keys, WithKeys};
+use crate::encryption::{Cipher, EncryptionStatus, Keys};
 use crate::error::VolumeError;
 use crate::index::{Held, Index, IndexError, LBA_MAX, PageCache, Policy, ScanTarget, SpaceUse, StatusRun, Upkeep};
 use crate::store::{Registers, SegmentStore};
@@ -160,6 +160,8 @@ pub struct VolumeConfig {
     pub store: Arc<dyn SegmentStore>,
     /// The registers.
     pub registers: Arc<dyn Registers>,
+    /// The keys of encrypted volumes (docs/design/security.md#encryption).
+    pub keys: Option<Arc<dyn Keys>>,
     /// Index pages of all volumes of this gateway.
     pub cache: Arc<PageCache>,
     /// Blocks that guests of this gateway have read.
@@ -173,16 +175,9 @@ pub struct VolumeConfig {
 }
 
 impl VolumeConfig {
-    /// With the keys of encrypted volumes (docs/design/security.md#encryption). They are attached to `registers`, which must not be
-    /// replaced afterwards.
-    #[must_use]
-    pub fn with_keys(self, keys: Arc<dyn Keys>) -> Self {
-        Self { registers: Arc::new(WithKeys { registers: self.registers, keys }), ..self }
-    }
-
     /// `is_encrypted`: the index says so.
     fn cipher(&self, is_encrypted: bool) -> Cipher {
-        Cipher::new(self.id, self.env.clone(), self.buffers.clone(), self.registers.keys(), is_encrypted)
+        Cipher::new(self.id, self.env.clone(), self.buffers.clone(), self.keys.clone(), is_encrypted)
     }
 
     async fn open_index(&self, volume: VolumeId, root: CheckpointRef) -> Result<Index, IndexError> {

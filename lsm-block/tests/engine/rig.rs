@@ -225,8 +225,8 @@ impl Rig {
             memory: Arc::default(),
             ack: self.ack,
             tuning,
+            keys: Some(Arc::clone(&self.keys) as _),
         }
-        .with_keys(self.keys.clone())
     }
 
     /// A few changes at once, over different sectors.

@@ -303,7 +303,7 @@ async fn without_last_member_with<const N: usize>(
     rig.restart_all();
     rig.store.stop(devices[N - 1]);
     let registers = Arc::new(AfterOutage(rig.registers.clone(), outage));
-    let config = VolumeConfig { registers, ack, ..rig.config(Rig::tuning()) }.with_keys(rig.keys.clone());
+    let config = VolumeConfig { registers, ack, ..rig.config(Rig::tuning()) };
     let image = rig.read_all(&Volume::open(config).await.ok()?).await;
     Some(([0, 1, 2].map(|block| image[block * BLOCK]), rig.registers.suspicion(VOLUME).is_some()))
 }

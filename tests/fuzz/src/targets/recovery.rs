@@ -125,6 +125,7 @@ fn config(store: MemoryStore, registers: MemoryRegisters) -> VolumeConfig {
         cache: Arc::new(PageCache::new(1 << 20)),
         blocks: Arc::default(),
         memory: Arc::default(),
+        keys: None,
         ack: AckPolicy::Replicated,
         tuning: Tuning {
             segment_bytes: 1 << 20,

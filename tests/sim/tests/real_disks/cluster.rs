@@ -91,6 +91,7 @@ impl Cluster {
             blocks: Arc::default(),
             memory: Arc::default(),
             cache: Arc::new(PageCache::new(1 << 20)),
+            keys: None,
             ack: AckPolicy::Replicated,
             tuning: Tuning {
                 segment_bytes: 1 << 20,
