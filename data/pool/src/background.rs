@@ -2,7 +2,7 @@
 //! It only bounds that work: the devices' schedulers throttle it.
 
 use crate::config::WorkLimits;
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::read::Reading;
 use crate::slots::{Demand, Grant, Resource, Slot};
 use crate::view::{Link, View};
@@ -67,16 +67,16 @@ fn urgent_copies(limits: WorkLimits) -> usize {
 }
 
 /// See `SegmentStore::repairs_at_once`. One volume can use all disks, and many volumes share them.
-pub(crate) fn repairs_at_once(shared: &Shared) -> usize {
-    let disks = shared.view().links().iter().filter(|link| link.up).count();
-    (disks * SEGMENTS_PER_DISK / shared.background.offered.lock().len().max(1)).max(SEGMENTS_MIN)
+pub(crate) fn repairs_at_once(pool: &Pool) -> usize {
+    let disks = pool.view().links().iter().filter(|link| link.up).count();
+    (disks * SEGMENTS_PER_DISK / pool.background.offered.lock().len().max(1)).max(SEGMENTS_MIN)
 }
 
 /// Counts a segment as offered for repair until the result is dropped.
-pub(crate) fn offer(shared: &Arc<Shared>, volume: VolumeId) -> impl Sized + use<> {
-    *shared.background.offered.lock().entry(volume).or_default() += 1;
-    DropGuard::new(Arc::clone(shared), move |shared| {
-        let mut offered = shared.background.offered.lock();
+pub(crate) fn offer(pool: &Arc<Pool>, volume: VolumeId) -> impl Sized + use<> {
+    *pool.background.offered.lock().entry(volume).or_default() += 1;
+    DropGuard::new(Arc::clone(pool), move |pool| {
+        let mut offered = pool.background.offered.lock();
         if let Some(count) = offered.remove(&volume).filter(|count| *count > 1) {
             offered.insert(volume, count - 1);
         }
@@ -90,12 +90,12 @@ pub(crate) fn rank(now: Moment, survives: usize) -> Moment {
 
 /// The positions of a group that a repair can read, and the device that is asked first for each.
 pub(crate) fn sources<'a>(
-    shared: &Shared,
+    pool: &Pool,
     view: &'a View,
     pg: PgId,
     is_missing: impl Fn(usize) -> bool,
 ) -> Vec<(usize, &'a Arc<Link>)> {
-    let present = (0..shared.scheme().width()).filter(|&index| !is_missing(index));
+    let present = (0..pool.scheme().width()).filter(|&index| !is_missing(index));
     present.filter_map(|index| Some((index, view.readable(pg, index)?.first))).collect()
 }
 
@@ -121,9 +121,9 @@ pub(crate) struct RepairPermit {
 impl RepairPermit {
     /// Waits for a slot on every target and on k sources, and for memory.
     pub(crate) async fn acquire(reading: &Reading, job: Job<'_>) -> Self {
-        let Reading { shared, view, segment, .. } = reading;
-        let (k, now) = (job.stripe.k(), shared.env.now());
-        let sources = sources(shared, view, segment.pg, |index| job.missing.contains(&index));
+        let Reading { pool, view, segment, .. } = reading;
+        let (k, now) = (job.stripe.k(), pool.env.now());
+        let sources = sources(pool, view, segment.pg, |index| job.missing.contains(&index));
         let slot = |link: &Arc<Link>| {
             // A local source spares the network a shard.
             let cost = link.load.shard_read_us(now) / if link.is_local { 2 } else { 1 };
@@ -136,10 +136,10 @@ impl RepairPermit {
             candidates: sources.iter().map(|(_, link)| slot(link)).collect(),
             count: k,
             bytes: shards as u64 * job.stripe.shard_bytes(),
-            bytes_max: shared.config.limits.bytes,
+            bytes_max: pool.config.limits.bytes,
         };
         let survives = sources.len().saturating_sub(k);
-        let grant = shared.config.loads.repairs.acquire(rank(now, survives), demand).await;
+        let grant = pool.config.loads.repairs.acquire(rank(now, survives), demand).await;
         Self {
             sources: grant.chosen.iter().map(|&at| sources[at].0).collect(),
             priority: if survives == 0 { Priority::Urgent } else { Priority::Rebuild },
@@ -156,15 +156,15 @@ impl RepairPermit {
         bytes: usize,
     ) -> Result<Buf, NodeError> {
         let (holders, shard) = reading.source(index).ok_or(NodeError::Unavailable)?;
-        let (shared, priority) = (&reading.shared, self.priority);
-        shared.stats.shard_reads.inc();
-        shared.stats.shard_read_bytes.add(bytes as u64);
-        let timed = holders.first.load.begin_shard_read(shared.env.now());
+        let (pool, priority) = (&reading.pool, self.priority);
+        pool.stats.shard_reads.inc();
+        pool.stats.shard_read_bytes.add(bytes as u64);
+        let timed = holders.first.load.begin_shard_read(pool.env.now());
         // A shard has at most a segment's 64 MiB.
         let read =
             holders.ask(move |link| link.node.read_shard_with(link.device, shard, offset, bytes as u32, priority));
         let answer = read.await;
-        timed.end(shared.env.now());
+        timed.end(pool.env.now());
         self.grant.release_slot(Resource::Disk(holders.first.device));
         answer.and_then(|buf| if buf.len() == bytes { Ok(buf) } else { Err(NodeError::Corrupt) })
     }

@@ -2,7 +2,7 @@
 //! A seal for a device that is far behind waits here, before it takes memory, so a slow disk cannot use up the memory that the seals for
 //! other disks need.
 
-use crate::pool::Shared;
+use crate::pool::Pool;
 use std::collections::BTreeMap;
 use std::mem::DropGuard;
 use tokio::sync::Notify;
@@ -32,11 +32,11 @@ impl Backlog {
 
 /// Waits until every online device of a group takes one more shard. Returns a guard for each position, which counts its shard.
 /// The writes to a device end when it goes offline, so that also ends the wait.
-pub(crate) async fn admit(shared: &Shared, pg: PgId, shard_bytes: u64) -> Vec<Option<impl Sized>> {
-    let (backlog, limit) = (&shared.backlog, (shared.config.limits.bytes / DEVICE_DIVISOR).max(1));
+pub(crate) async fn admit(pool: &Pool, pg: PgId, shard_bytes: u64) -> Vec<Option<impl Sized>> {
+    let (backlog, limit) = (&pool.backlog, (pool.config.limits.bytes / DEVICE_DIVISOR).max(1));
     loop {
-        let (shrunk, view) = (backlog.shrunk.notified(), shared.view());
-        let positions = 0..shared.scheme().width();
+        let (shrunk, view) = (backlog.shrunk.notified(), pool.view());
+        let positions = 0..pool.scheme().width();
         let devices: Vec<_> = positions.map(|index| view.up_position(pg, index).map(|link| link.device)).collect();
         if backlog.try_add(&devices, shard_bytes, limit) {
             let written = move |device| {

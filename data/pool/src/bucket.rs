@@ -1,6 +1,6 @@
 //! The pool's bucket (docs/design/object-storage.md#cold-tier): where segments lie as a whole that devices need not have.
 
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::read;
 use lsm_block::store::{Cooling, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::ops::Range;
@@ -116,19 +116,19 @@ fn none<T: Send + 'static>() -> StoreResult<T> {
 }
 
 /// Stores a whole segment, and looks whether it is there.
-pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> {
-    let (shared, Some(bucket)) = (Arc::clone(shared), shared.cold.bucket()) else { return none() };
+pub(crate) fn store(pool: &Arc<Pool>, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> {
+    let (pool, Some(bucket)) = (Arc::clone(pool), pool.cold.bucket()) else { return none() };
     Box::pin(async move {
         // Another history may have an object of this name.
-        if shared.garbage.is_kept() {
+        if pool.garbage.is_kept() {
             return Err(StoreError::Bucket {
                 reason: "a host that may have newer metadata has not responded".to_owned(),
             });
         }
-        let began = shared.env.now();
-        shared.cold.note_write(began, bucket.put(segment, body.clone()).await)?;
+        let began = pool.env.now();
+        pool.cold.note_write(began, bucket.put(segment, body.clone()).await)?;
         let length = body.iter().map(|piece| piece.len() as u64).sum();
-        let found = shared.cold.note_write(shared.env.now(), bucket.get(segment, 0..length, true).await)?;
+        let found = pool.cold.note_write(pool.env.now(), bucket.get(segment, 0..length, true).await)?;
         let is_intact = found.as_ref().is_some_and(|found| is_same(found, &body));
         if let Some(found) = found.as_ref().filter(|_| is_intact) {
             let offset = found.len().saturating_sub(TAIL_BYTES);
@@ -136,17 +136,17 @@ pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) 
             let confirmed = bucket.confirm_shared(segment, offset as u64, found[offset..].to_vec()).await;
             confirmed.map_err(|reason| StoreError::Bucket { reason })?;
         }
-        if !shared.cold.bucket().is_some_and(|now| Arc::ptr_eq(&now, &bucket)) {
+        if !pool.cold.bucket().is_some_and(|now| Arc::ptr_eq(&now, &bucket)) {
             return Err(StoreError::Bucket { reason: "the pool's bucket has changed".to_owned() });
         }
-        if shared.cold.may_be_deleted(found.is_none(), began, shared.env.now()) {
+        if pool.cold.may_be_deleted(found.is_none(), began, pool.env.now()) {
             return Err(StoreError::Bucket { reason: format!("{segment} is missing after its upload") });
         }
         if is_intact {
             return Ok(());
         }
         let reason = format!("the bucket returned other data than was stored for {segment}");
-        shared.cold.note_write(shared.env.now(), Err(reason))
+        pool.cold.note_write(pool.env.now(), Err(reason))
     })
 }
 
@@ -156,11 +156,11 @@ fn is_same(found: &[u8], body: &[Buf]) -> bool {
 }
 
 /// A read of a segment that may be there alone.
-pub(crate) fn read(shared: &Arc<Shared>, bucket: Arc<dyn Bucket>, read: SegmentRead) -> StoreResult<Buf> {
-    let (shared, from_devices) = (Arc::clone(shared), read::read(shared, read.clone()));
+pub(crate) fn read(pool: &Arc<Pool>, bucket: Arc<dyn Bucket>, read: SegmentRead) -> StoreResult<Buf> {
+    let (pool, from_devices) = (Arc::clone(pool), read::read(pool, read.clone()));
     Box::pin(async move {
         match from_devices.await {
-            Err(error) if may_be_cold(&error) => Box::pin(from_bucket(&shared, &*bucket, &read, error)).await,
+            Err(error) if may_be_cold(&error) => Box::pin(from_bucket(&pool, &*bucket, &read, error)).await,
             answer => answer,
         }
     })
@@ -172,7 +172,7 @@ fn may_be_cold(error: &StoreError) -> bool {
 
 /// `error`: what devices say. It counts if the bucket does not have the segment.
 async fn from_bucket(
-    shared: &Shared,
+    pool: &Pool,
     bucket: &dyn Bucket,
     read: &SegmentRead,
     error: StoreError,
@@ -187,13 +187,13 @@ async fn from_bucket(
             },
             answer => answer,
         };
-        match shared.cold.note_read(shared.env.now(), answer)? {
+        match pool.cold.note_read(pool.env.now(), answer)? {
             // No device that returns can help: too many lack the segment, or they free its shards.
             None if error == StoreError::NotFound || read.is_cold => break,
             None => return Err(error),
             Some(bytes) if bytes.len() == read.length as usize && read.check.holds(&bytes) => {
-                shared.stats.cold_reads.inc();
-                shared.stats.cold_read_bytes.add(bytes.len() as u64);
+                pool.stats.cold_reads.inc();
+                pool.stats.cold_read_bytes.add(bytes.len() as u64);
                 return Ok(bytes);
             }
             Some(_) => {
@@ -205,35 +205,35 @@ async fn from_bucket(
 }
 
 /// Segments that nothing needs any more; best effort.
-pub(crate) fn delete(shared: &Arc<Shared>, segments: Vec<SegmentName>) {
-    let (Some(bucket), false) = (shared.cold.bucket(), segments.is_empty()) else { return };
-    let shared = Arc::clone(shared);
-    drop(shared.env.clone().spawn("bucket-delete", async move {
+pub(crate) fn delete(pool: &Arc<Pool>, segments: Vec<SegmentName>) {
+    let (Some(bucket), false) = (pool.cold.bucket(), segments.is_empty()) else { return };
+    let pool = Arc::clone(pool);
+    drop(pool.env.clone().spawn("bucket-delete", async move {
         let deleted = bucket.delete(segments).await;
-        if let Err(error) = shared.cold.note_write(shared.env.now(), deleted) {
+        if let Err(error) = pool.cold.note_write(pool.env.now(), deleted) {
             tracing::info!(%error, "cannot delete garbage from the bucket now");
         }
     }));
 }
 
 pub(crate) fn list(
-    shared: &Arc<Shared>,
+    pool: &Arc<Pool>,
     ask: impl FnOnce(&dyn Bucket) -> Answer<Vec<SegmentName>> + Send + 'static,
 ) -> StoreResult<Vec<SegmentName>> {
-    let (shared, Some(bucket)) = (Arc::clone(shared), shared.cold.bucket()) else { return none() };
+    let (pool, Some(bucket)) = (Arc::clone(pool), pool.cold.bucket()) else { return none() };
     Box::pin(async move {
         let names = ask(&*bucket).await;
-        shared.cold.note_write(shared.env.now(), names)
+        pool.cold.note_write(pool.env.now(), names)
     })
 }
 
 /// Everything of a volume that is deleted, as soon as the bucket answers. What its owner was storing just then may come later:
 /// it is looked for again until nothing is found.
-pub(crate) fn forget(shared: &Arc<Shared>, volume: VolumeId) {
-    let Some(bucket) = shared.cold.bucket() else { return };
-    let (env, pool) = (shared.env.clone(), Arc::downgrade(shared));
-    drop(shared.env.spawn("bucket-forget", async move {
-        while pool.upgrade().is_some_and(|shared| shared.garbage.is_kept()) {
+pub(crate) fn forget(pool: &Arc<Pool>, volume: VolumeId) {
+    let Some(bucket) = pool.cold.bucket() else { return };
+    let (env, weak) = (pool.env.clone(), Arc::downgrade(pool));
+    drop(pool.env.spawn("bucket-forget", async move {
+        while weak.upgrade().is_some_and(|pool| pool.garbage.is_kept()) {
             env.sleep(FORGET_AGAIN_AFTER).await;
         }
         let (mut pause, mut has_waited) = (FORGET_AGAIN_AFTER, false);

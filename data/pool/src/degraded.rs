@@ -74,7 +74,7 @@ impl<'a> Sources<'a> {
         let mut sources =
             Self { reading, offset, bytes, found: Vec::new(), candidates: VecDeque::new(), lost: Lost::default() };
         let mut candidates: Vec<(bool, u32, usize)> = Vec::new();
-        for index in (0..reading.shared.scheme().width()).filter(|&index| Some(index) != except) {
+        for index in (0..reading.pool.scheme().width()).filter(|&index| Some(index) != except) {
             let covers = |column: &&Column| {
                 let end = column.offset + column.buf.len() as u64;
                 column.index == index && column.offset <= offset && offset + bytes as u64 <= end
@@ -85,7 +85,7 @@ impl<'a> Sources<'a> {
             } else if let Some((holders, _)) = reading.source(index) {
                 let link = holders.first;
                 // Data shards before parity; among copies the least busy one.
-                let busy = if reading.shared.scheme().is_replica() { link.load.inflight() } else { 0 };
+                let busy = if reading.pool.scheme().is_replica() { link.load.inflight() } else { 0 };
                 candidates.push((link.load.is_late(), busy, index));
             } else {
                 sources.lost.offline += 1;
@@ -104,8 +104,8 @@ impl<'a> Sources<'a> {
     /// Reads until `wanted` shards are there or nobody is left to ask. Whoever is late is waited for only as long as the
     /// others are not enough; with k there, no longer than [`EXTRA_WAIT`].
     async fn gather(&mut self, wanted: usize) {
-        let shared = &*self.reading.shared;
-        let k = shared.scheme().k();
+        let pool = &*self.reading.pool;
+        let k = pool.scheme().k();
         let mut running = FuturesUnordered::new();
         let mut asked: Vec<usize> = Vec::new();
         let mut is_patient = true;
@@ -115,7 +115,7 @@ impl<'a> Sources<'a> {
             {
                 if let Some(mut read) = self.start(index) {
                     asked.push(index);
-                    running.push(async move { (index, read.wait(shared).await) });
+                    running.push(async move { (index, read.wait(pool).await) });
                 }
             }
             if self.found.len() >= wanted {
@@ -124,13 +124,13 @@ impl<'a> Sources<'a> {
                 return;
             }
             let limit = match (self.candidates.is_empty(), self.found.len() >= k) {
-                (false, _) => Some(shared.late_after()),
+                (false, _) => Some(pool.late_after()),
                 (true, true) => Some(EXTRA_WAIT),
                 // Nobody else can be asked: whatever they say decides.
                 (true, false) => None,
             };
             let next = match limit {
-                Some(limit) => shared.env.timeout(limit, running.next()).await,
+                Some(limit) => pool.env.timeout(limit, running.next()).await,
                 None => Some(running.next().await),
             };
             if let Some(Some((answered, _))) = &next {
@@ -161,13 +161,13 @@ impl<'a> Sources<'a> {
                 present.push((ShardIndex(*source as u8), buf.get(range.clone()).ok_or(StoreError::Internal)?));
             }
         }
-        let codec = &self.reading.shared.codec;
+        let codec = &self.reading.pool.codec;
         codec.reconstruct(&present, &mut [(ShardIndex(index as u8), into)]).map_err(|_| StoreError::Internal)
     }
 
     /// The error for a range that could not be had. Damage that contributed to it is reported.
     fn error(&self, own: &Own) -> StoreError {
-        let needed = self.reading.shared.scheme().k();
+        let needed = self.reading.pool.scheme().k();
         // With enough sources, only wrong bytes make a read fail.
         let has_bad_source = self.found.len() >= needed || !self.lost.unreadable.is_empty();
         if has_bad_source || matches!(own, Own::Wrong(_) | Own::Unreadable) {
@@ -186,7 +186,7 @@ impl<'a> Sources<'a> {
             // Those who did not answer may bring what is right.
             return StoreError::TooFew { found: self.found.len().min(needed - 1), needed };
         }
-        self.reading.shared.stats.corrupt_reads.inc();
+        self.reading.pool.stats.corrupt_reads.inc();
         let found: Vec<usize> = self.found.iter().map(|(index, _)| *index).collect();
         tracing::error!(
             segment = %self.reading.segment, offset = self.reading.offset, ?found, unreadable = ?self.lost.unreadable,
@@ -211,7 +211,7 @@ pub(crate) fn next_set(set: u64, count: usize) -> Option<u64> {
 
 /// The bytes of a unit, verified, from other shards. What was wrong and can be reached is repaired behind the answer.
 pub(crate) async fn rebuild(reading: &Reading, unit: &Unit, own: Own, have: &[Column]) -> Result<Buf, StoreError> {
-    let k = reading.shared.scheme().k();
+    let k = reading.pool.scheme().k();
     let (items, range) = wanted(unit, &own);
     let offset = unit.offset + range.start as u64;
     let mut sources = Sources::new(reading, Some(unit.index), offset, range.len(), have);
@@ -219,7 +219,7 @@ pub(crate) async fn rebuild(reading: &Reading, unit: &Unit, own: Own, have: &[Co
     if sources.found.len() < k {
         return around_bad_sectors(&sources, unit, &own, have).await;
     }
-    let mut result = reading.shared.bufs.get(range.len());
+    let mut result = reading.pool.bufs.get(range.len());
     let set = first_set(k);
     sources.compute(set, unit.index, 0..range.len(), &mut result)?;
     let (mut solved, open): (Vec<Solved>, Vec<Solved>) = items
@@ -251,7 +251,7 @@ fn around_bad_sectors<'a>(
         let (reading, middle) = (sources.reading, unit.bytes / BLOCK / 2 * BLOCK);
         // A read repairs only what it meets and can prove.
         suspects::verify(reading);
-        let mut joined = reading.shared.bufs.get(unit.bytes);
+        let mut joined = reading.pool.bufs.get(unit.bytes);
         for range in [0..middle, middle..unit.bytes] {
             let part = unit.part(range.clone());
             let bytes = match own {
@@ -297,7 +297,7 @@ async fn try_sets(
     solved: &mut Vec<Solved>,
 ) -> Result<bool, StoreError> {
     sources.gather(usize::MAX).await;
-    let mut set = first_set(sources.reading.shared.scheme().k());
+    let mut set = first_set(sources.reading.pool.scheme().k());
     for _ in 0..SETS_MAX {
         let Some(next) = next_set(set, sources.found.len()) else { break };
         set = next;
@@ -338,7 +338,7 @@ fn repair_sources(
         let unused = unused.map(|(_, (index, buf))| (*index, buf.get(inside.clone())));
         let unreadable = sources.lost.unreadable.iter().map(|&index| (index, None));
         for (index, found) in unused.chain(unreadable) {
-            let mut right = sources.reading.shared.bufs.get(inside.len());
+            let mut right = sources.reading.pool.bufs.get(inside.len());
             sources.compute(set, index, inside.clone(), &mut right)?;
             repair::differences(sources.reading, index, offset, found, &right.freeze());
         }
@@ -350,7 +350,7 @@ fn repair_sources(
 fn merge(reading: &Reading, unit: &Unit, own: Own, range: Range<usize>, items: &[usize], result: Buf) -> Buf {
     match own {
         Own::Wrong(bytes) => {
-            let mut merged = reading.shared.bufs.get(unit.bytes);
+            let mut merged = reading.pool.bufs.get(unit.bytes);
             merged.copy_from_slice(&bytes);
             // Between two wrong blocks `result` was not checked, and the own bytes are right.
             for &item in items {
@@ -438,17 +438,17 @@ fn repair_pieces(
 
 /// The range of every data shard, as one set of sources says.
 fn columns_of(sources: &Sources<'_>, set: u64, bytes: usize) -> Result<Vec<Buf>, StoreError> {
-    let shared = &sources.reading.shared;
+    let pool = &sources.reading.pool;
     let column = |index: usize| {
         let is_source = |(at, (source, _)): &(usize, &(usize, Buf))| set >> at & 1 == 1 && *source == index;
         if let Some((_, (_, buf))) = sources.found.iter().enumerate().find(is_source) {
             return Ok(buf.clone());
         }
-        let mut into = shared.bufs.get(bytes);
+        let mut into = pool.bufs.get(bytes);
         sources.compute(set, index, 0..bytes, &mut into)?;
         Ok(into.freeze())
     };
-    (0..shared.scheme().k()).map(column).collect()
+    (0..pool.scheme().k()).map(column).collect()
 }
 
 /// The bytes of a read out of the data shards, which are given from `from` on.
@@ -459,7 +459,7 @@ fn assemble(
     from: u64,
     columns: &[Buf],
 ) -> Result<Buf, StoreError> {
-    let mut answer = reading.shared.bufs.get(read.length as usize);
+    let mut answer = reading.pool.bufs.get(read.length as usize);
     let mut at = 0;
     for piece in stripe.map(read.offset, read.length.into()).map_err(|_| StoreError::Internal)? {
         let inside = (piece.shard_offset - from) as usize;

@@ -1,6 +1,6 @@
 //! From a segment's bytes to its shards: units cut out, parity computed, hashes fed.
 
-use crate::pool::Shared;
+use crate::pool::Pool;
 use lsm_block::store::StoreError;
 use xsan_env::{Buf, BufMut, BufPool};
 use xsan_erasure::{Codec, SHARD_ALIGN, Stripe};
@@ -116,20 +116,20 @@ pub(crate) fn encode_row(codec: &Codec, data: &[Vec<Buf>], parity: &mut [BufMut]
 }
 
 /// Computes all shards of a segment; k + m of them, or one for a `replica(n)`, whose copies are all the same.
-pub(crate) fn encode(shared: &Shared, stripe: &Stripe, body: &Body) -> Result<Vec<Encoded>, StoreError> {
+pub(crate) fn encode(pool: &Pool, stripe: &Stripe, body: &Body) -> Result<Vec<Encoded>, StoreError> {
     if stripe.scheme().is_replica() {
-        Ok(vec![encode_replica(shared, stripe, body)])
+        Ok(vec![encode_replica(pool, stripe, body)])
     } else {
-        encode_rs(shared, stripe, body)
+        encode_rs(pool, stripe, body)
     }
 }
 
-fn encode_replica(shared: &Shared, stripe: &Stripe, body: &Body) -> Encoded {
+fn encode_replica(pool: &Pool, stripe: &Stripe, body: &Body) -> Encoded {
     let (mut hasher, mut data) = (blake3::Hasher::new(), Vec::new());
     let mut offset = 0;
     while offset < stripe.shard_bytes() {
         let bytes = STEP_BYTES.min(stripe.shard_bytes() - offset);
-        let (pieces, _) = body.unit(&shared.bufs, offset, bytes as usize);
+        let (pieces, _) = body.unit(&pool.bufs, offset, bytes as usize);
         pieces.iter().for_each(|piece| _ = hasher.update(piece));
         data.extend(pieces);
         offset += bytes;
@@ -137,18 +137,18 @@ fn encode_replica(shared: &Shared, stripe: &Stripe, body: &Body) -> Encoded {
     Encoded { hash: hasher.finalize().into(), data }
 }
 
-fn encode_rs(shared: &Shared, stripe: &Stripe, body: &Body) -> Result<Vec<Encoded>, StoreError> {
+fn encode_rs(pool: &Pool, stripe: &Stripe, body: &Body) -> Result<Vec<Encoded>, StoreError> {
     let (k, width) = (stripe.k(), stripe.scheme().width());
     let mut shards: Vec<(blake3::Hasher, Vec<Buf>)> = (0..width).map(|_| (blake3::Hasher::new(), Vec::new())).collect();
     for row in stripe.rows() {
         let unit = row.unit as usize;
         let mut units: Vec<Vec<Buf>> = Vec::with_capacity(width);
         for shard in 0..k as u64 {
-            let (pieces, _) = body.unit(&shared.bufs, row.segment_offset + shard * row.unit, unit);
+            let (pieces, _) = body.unit(&pool.bufs, row.segment_offset + shard * row.unit, unit);
             units.push(pieces);
         }
-        let mut parity: Vec<BufMut> = (k..width).map(|_| shared.bufs.get(unit)).collect();
-        encode_row(&shared.codec, &units, &mut parity)?;
+        let mut parity: Vec<BufMut> = (k..width).map(|_| pool.bufs.get(unit)).collect();
+        encode_row(&pool.codec, &units, &mut parity)?;
         units.extend(parity.into_iter().map(|shard| vec![shard.freeze()]));
         for ((hasher, data), pieces) in shards.iter_mut().zip(units) {
             pieces.iter().for_each(|piece| _ = hasher.update(piece));

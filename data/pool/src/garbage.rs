@@ -1,7 +1,7 @@
 //! Keeps the objects of a bucket while another history of the metadata may need them (docs/design/history.md).
 
 use crate::bucket;
-use crate::pool::Shared;
+use crate::pool::Pool;
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -25,21 +25,21 @@ impl Garbage {
 }
 
 /// Deletes objects now or later. All histories share the bucket, so even a new name may be another one's.
-pub(crate) fn delete_objects(shared: &Arc<Shared>, segments: Vec<SegmentName>) {
-    if segments.is_empty() || shared.cold.bucket().is_none() || !shared.garbage.is_kept() {
-        return bucket::delete(shared, segments);
+pub(crate) fn delete_objects(pool: &Arc<Pool>, segments: Vec<SegmentName>) {
+    if segments.is_empty() || pool.cold.bucket().is_none() || !pool.garbage.is_kept() {
+        return bucket::delete(pool, segments);
     }
-    let mut objects = shared.garbage.objects.lock();
+    let mut objects = pool.garbage.objects.lock();
     if objects.is_empty() {
-        drop(shared.env.spawn("kept objects", release(Arc::clone(shared))));
+        drop(pool.env.spawn("kept objects", release(Arc::clone(pool))));
     }
     objects.extend(segments);
 }
 
-async fn release(shared: Arc<Shared>) {
-    while shared.garbage.is_kept() {
-        shared.env.sleep(CHECK_EVERY).await;
+async fn release(pool: Arc<Pool>) {
+    while pool.garbage.is_kept() {
+        pool.env.sleep(CHECK_EVERY).await;
     }
-    let objects = std::mem::take(&mut *shared.garbage.objects.lock());
-    bucket::delete(&shared, objects.into_iter().collect());
+    let objects = std::mem::take(&mut *pool.garbage.objects.lock());
+    bucket::delete(&pool, objects.into_iter().collect());
 }

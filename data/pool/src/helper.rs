@@ -3,7 +3,7 @@
 
 use crate::background;
 use crate::holes;
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::put::wait_for_epoch;
 use crate::slots::{Demand, Grant, Resource, Slot};
 use crate::view::{Link, View};
@@ -58,21 +58,21 @@ pub trait Helper: Send + Sync + 'static {
 
 /// See `SegmentStore::repair_holes`. That a segment is lost is found in this process, and never taken from a helper.
 pub(crate) async fn repair(
-    shared: Arc<Shared>,
+    pool: Arc<Pool>,
     segment: SegmentName,
     bytes: u64,
     holes: Holes,
 ) -> Result<Holes, StoreError> {
-    let mut changes = shared.changes();
-    let repair_here = || holes::repair(Arc::clone(&shared), segment, bytes, holes.clone(), None);
-    if !shared.view().has_helpers() {
+    let mut changes = pool.changes();
+    let repair_here = || holes::repair(Arc::clone(&pool), segment, bytes, holes.clone(), None);
+    if !pool.view().has_helpers() {
         return repair_here().await;
     }
     loop {
         let fill = async {
-            let view = shared.view();
+            let view = pool.view();
             // The slots are held while the owner does the work instead, or a helper that refuses at once would attract all orders.
-            let (_slots, helper) = choose(&shared, &view, segment, &holes).await.unzip();
+            let (_slots, helper) = choose(&pool, &view, segment, &holes).await.unzip();
             let order = Order {
                 segment,
                 segment_bytes: bytes,
@@ -91,14 +91,14 @@ pub(crate) async fn repair(
             filled = fill => return filled,
         }
         // Many segments are under way. They make room for those that a new loss has made urgent.
-        if !is_urgent(&shared, segment, &holes) {
+        if !is_urgent(&pool, segment, &holes) {
             return Ok(holes);
         }
     }
 }
 
-fn is_urgent(shared: &Shared, segment: SegmentName, holes: &Holes) -> bool {
-    holes::survives(shared, segment.pg, &holes.0) == 0
+fn is_urgent(pool: &Pool, segment: SegmentName, holes: &Holes) -> bool {
+    holes::survives(pool, segment.pg, &holes.0) == 0
 }
 
 /// Has a helper fill holes, and answers those that are left. `None`: it has filled none, and the owner is to try.
@@ -113,14 +113,14 @@ async fn send(helper: Option<Arc<dyn Helper>>, order: Order) -> Option<Holes> {
 /// Waits until the targets and some node can take another order. Returns their slots, and the node unless it is this one.
 /// `None`: there is no target, or no such node.
 async fn choose(
-    shared: &Shared,
+    pool: &Pool,
     view: &View,
     segment: SegmentName,
     holes: &Holes,
 ) -> Option<(Grant, Option<Arc<dyn Helper>>)> {
     let mut targets: Vec<_> = holes.0.iter().filter_map(|hole| view.up_position(segment.pg, hole.0.into())).collect();
-    targets.retain(|link| !shared.full.devices.lock().contains(&link.device));
-    let sources = background::sources(shared, view, segment.pg, |index| holes.0.contains(&ShardIndex(index as u8)));
+    targets.retain(|link| !pool.full.devices.lock().contains(&link.device));
+    let sources = background::sources(pool, view, segment.pg, |index| holes.0.contains(&ShardIndex(index as u8)));
     // The targets of a lost disk may all be on one node. If that computed, its link would carry k times what was lost.
     let can_compute = |link: &&Arc<Link>| link.helper.is_some() || link.is_local;
     let mut nodes: Vec<&Arc<Link>> = sources.iter().map(|(_, link)| *link).filter(can_compute).collect();
@@ -140,8 +140,8 @@ async fn choose(
         count: 1,
         ..Demand::default()
     };
-    let rank = background::rank(shared.env.now(), sources.len().saturating_sub(shared.scheme().k()));
-    let grant = shared.config.loads.orders.acquire(rank, demand).await;
+    let rank = background::rank(pool.env.now(), sources.len().saturating_sub(pool.scheme().k()));
+    let grant = pool.config.loads.orders.acquire(rank, demand).await;
     let helper = grant.chosen.first().and_then(|&at| nodes[at].helper.clone());
     Some((grant, helper))
 }
@@ -154,22 +154,22 @@ fn node_slot(view: &View, of: &Link) -> Slot {
 }
 
 /// See [`crate::Pool::help`].
-pub(crate) async fn help(shared: Arc<Shared>, order: Order) -> Option<Filled> {
+pub(crate) async fn help(pool: Arc<Pool>, order: Order) -> Option<Filled> {
     let Order { segment, segment_bytes, missing, epoch, .. } = order;
     let fill = async {
-        wait_for_epoch(&shared, epoch).await;
-        let fill = holes::repair(Arc::clone(&shared), segment, segment_bytes, Holes(missing), Some(BEGINS_WITHIN));
-        under_map(&shared, epoch, fill).await
+        wait_for_epoch(&pool, epoch).await;
+        let fill = holes::repair(Arc::clone(&pool), segment, segment_bytes, Holes(missing), Some(BEGINS_WITHIN));
+        under_map(&pool, epoch, fill).await
     };
-    let left = shared.env.timeout(HELPS_FOR, fill).await??.ok()?;
+    let left = pool.env.timeout(HELPS_FOR, fill).await??.ok()?;
     Some(Filled { missing: left.0, gives_way: false })
 }
 
 /// What `work` answers, if the map is that of `epoch` from its beginning to its end. It is given up with the map.
-async fn under_map<T>(shared: &Shared, epoch: Epoch, work: impl Future<Output = T>) -> Option<T> {
+async fn under_map<T>(pool: &Pool, epoch: Epoch, work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
             biased;
-            () = shared.until_map(|view| view.map.epoch != epoch) => None,
-    done = work => (shared.view().map.epoch == epoch).then_some(done),
+            () = pool.until_map(|view| view.map.epoch != epoch) => None,
+    done = work => (pool.view().map.epoch == epoch).then_some(done),
         }
 }

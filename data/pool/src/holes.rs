@@ -5,7 +5,7 @@
 
 use crate::background::{Job, RepairPermit};
 use crate::encode::Encoded;
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::put::{Claim, put};
 use crate::read::Reading;
 use crate::remains::Remains;
@@ -23,8 +23,8 @@ use xsan_types::{PgId, SEGMENT_BYTES_MAX, SegmentName, ShardId, ShardIndex};
 use xsan_wire::node::{HoldShard, NodeError, ShardInfo};
 
 /// See `SegmentStore::survives`.
-pub(crate) fn survives(shared: &Shared, pg: PgId, holes: &[ShardIndex]) -> usize {
-    let (view, scheme) = (shared.view(), shared.scheme());
+pub(crate) fn survives(pool: &Pool, pg: PgId, holes: &[ShardIndex]) -> usize {
+    let (view, scheme) = (pool.view(), pool.scheme());
     let is_there = |index: &usize| !holes.contains(&ShardIndex(*index as u8)) && view.readable(pg, *index).is_some();
     (0..scheme.width()).filter(is_there).count().saturating_sub(scheme.k())
 }
@@ -39,10 +39,10 @@ enum Target {
 }
 
 async fn ask_target(reading: &Reading, stripe: &Stripe, index: usize) -> Target {
-    let Reading { shared, view, segment, .. } = reading;
+    let Reading { pool, view, segment, .. } = reading;
     let Some(link) = view.up_position(segment.pg, index) else { return Target::Unusable };
     let shard = ShardId { segment: *segment, index: ShardIndex(index as u8) };
-    let (info, status) = join(link.node.shard_info(link.device, shard), shared.ask_for_space(link)).await;
+    let (info, status) = join(link.node.shard_info(link.device, shard), pool.ask_for_space(link)).await;
     if let Some(ShardInfo { hash, .. }) = info.ok().filter(|info| !info.open && info.bytes == stripe.shard_bytes()) {
         // That shard may be unflushed, incomplete, or about to be freed under an older map. Its stand-ins are deleted next.
         let held = link.node.hold_shard(HoldShard { device: link.device, shard, epoch: view.map.epoch, hash });
@@ -57,18 +57,18 @@ async fn ask_target(reading: &Reading, stripe: &Stripe, index: usize) -> Target 
 
 /// Rebuilds what it can of `holes`, in this process. It rebuilds nothing if it cannot begin within `patience`.
 pub(crate) async fn repair(
-    shared: Arc<Shared>,
+    pool: Arc<Pool>,
     segment: SegmentName,
     segment_bytes: u64,
     holes: Holes,
     patience: Option<Duration>,
 ) -> Result<Holes, StoreError> {
-    let stripe = shared.stripe(segment_bytes)?;
+    let stripe = pool.stripe(segment_bytes)?;
     let wanted: BTreeSet<usize> = holes.0.iter().map(|index| usize::from(index.0)).collect();
     if wanted.iter().any(|&index| index >= stripe.scheme().width()) {
         return Err(StoreError::Internal);
     }
-    let reading = Reading::in_background(&shared, segment);
+    let reading = Reading::in_background(&pool, segment);
     let (mut possible, mut missing) = (Vec::new(), Vec::new());
     for &index in &wanted {
         match ask_target(&reading, &stripe, index).await {
@@ -85,7 +85,7 @@ pub(crate) async fn repair(
         let job = Job { stripe: &stripe, missing: &wanted, outputs: possible.len(), targets: &possible };
         let admission = RepairPermit::acquire(&reading, job);
         let permit = match patience {
-            Some(patience) => shared.env.timeout(patience, admission).await,
+            Some(patience) => pool.env.timeout(patience, admission).await,
             None => Some(admission.await),
         };
         let Some(permit) = permit else { return Ok(holes) };
@@ -101,12 +101,12 @@ pub(crate) async fn repair(
         permit.keep_memory(possible.len() as u64 * stripe.shard_bytes());
         let claim = Claim::Repair(permit.priority);
         let puts = possible.into_iter().zip(shards).map(|(index, shard)| {
-            let shared = Arc::clone(&shared);
-            async move { (index, put(shared, segment, index, shard, claim).await) }
+            let pool = Arc::clone(&pool);
+            async move { (index, put(pool, segment, index, shard, claim).await) }
         });
         for (index, result) in join_all(puts).await {
             match result {
-                Ok(()) => shared.stats.holes_filled.inc(),
+                Ok(()) => pool.stats.holes_filled.inc(),
                 Err(_) => missing.push(index),
             }
         }
@@ -137,11 +137,11 @@ async fn without_arrived(
 
 /// Asks the readable positions of a segment about their shards, and returns the answers.
 pub(crate) fn shard_infos(
-    shared: &Shared,
+    pool: &Pool,
     segment: SegmentName,
 ) -> impl Future<Output = impl Iterator<Item = ShardInfo> + use<>> + use<> {
-    let view = shared.view();
-    let infos = (0..shared.scheme().width()).filter_map(|index| {
+    let view = pool.view();
+    let infos = (0..pool.scheme().width()).filter_map(|index| {
         let shard = ShardId { segment, index: ShardIndex(index as u8) };
         Some(view.readable(segment.pg, index)?.ask(move |link| link.node.shard_info(link.device, shard)))
     });
@@ -150,7 +150,7 @@ pub(crate) fn shard_infos(
 
 /// The shards `wanted` of a segment with these `holes`, and the memory that they count against.
 pub(crate) async fn compute_missing(
-    shared: &Arc<Shared>,
+    pool: &Arc<Pool>,
     segment: SegmentName,
     stripe: &Stripe,
     holes: &[ShardIndex],
@@ -158,7 +158,7 @@ pub(crate) async fn compute_missing(
 ) -> Result<(Vec<Encoded>, RepairPermit), StoreError> {
     let except = holes.iter().map(|hole| usize::from(hole.0)).collect();
     let wanted: Vec<usize> = wanted.iter().map(|index| usize::from(index.0)).collect();
-    let (reading, mut damaged) = (Reading::in_background(shared, segment), Vec::new());
+    let (reading, mut damaged) = (Reading::in_background(pool, segment), Vec::new());
     let job = Job { stripe, missing: &except, outputs: wanted.len(), targets: &[] };
     let permit = RepairPermit::acquire(&reading, job).await;
     let shards = rebuild(&reading, stripe, &permit, &except, &wanted, &mut damaged).await;
@@ -168,20 +168,16 @@ pub(crate) async fn compute_missing(
 }
 
 /// One shard or stand-in of `bytes`, computed from others, and its hash. Where it lies is not asked.
-pub(crate) async fn compute(
-    shared: Arc<Shared>,
-    shard: ShardId,
-    bytes: u64,
-) -> Result<(Vec<Buf>, [u8; 32]), StoreError> {
+pub(crate) async fn compute(pool: Arc<Pool>, shard: ShardId, bytes: u64) -> Result<(Vec<Buf>, [u8; 32]), StoreError> {
     let shard = original(shard.segment).unwrap_or(shard);
     let index = usize::from(shard.index.0);
     // Of all segments with such shards the longest: a full one may not fill them.
-    let longest = bytes.saturating_mul(shared.scheme().k() as u64).min(SEGMENT_BYTES_MAX);
-    let stripe = shared.stripe(longest)?;
+    let longest = bytes.saturating_mul(pool.scheme().k() as u64).min(SEGMENT_BYTES_MAX);
+    let stripe = pool.stripe(longest)?;
     if index >= stripe.scheme().width() || stripe.shard_bytes() != bytes {
         return Err(StoreError::Internal);
     }
-    let (reading, except) = (Reading::in_background(&shared, shard.segment), BTreeSet::from([index]));
+    let (reading, except) = (Reading::in_background(&pool, shard.segment), BTreeSet::from([index]));
     let permit =
         RepairPermit::acquire(&reading, Job { stripe: &stripe, missing: &except, outputs: 1, targets: &[] }).await;
     let mut damaged = Vec::new();
@@ -203,7 +199,7 @@ struct Source {
 impl Source {
     async fn read(&self, reading: &Reading, permit: &RepairPermit, bytes: usize) -> Result<Buf, NodeError> {
         match &self.salvaged {
-            Some(salvaged) => Ok(reading.shared.bufs.copy_of(salvaged)),
+            Some(salvaged) => Ok(reading.pool.bufs.copy_of(salvaged)),
             None => permit.read(reading, self.index, 0, bytes).await,
         }
     }
@@ -237,7 +233,7 @@ async fn rebuild(
         let reading = Reading { substitutes, ..reading.clone() };
         rebuild_once(&reading, stripe, permit, except, wanted, &mut Vec::new()).await
     };
-    Box::pin(stand_ins::retry(&reading.shared, failed, attempt)).await
+    Box::pin(stand_ins::retry(&reading.pool, failed, attempt)).await
 }
 
 async fn rebuild_once(
@@ -284,7 +280,7 @@ fn have_checked(reading: &Reading, damaged: Vec<usize>) {
         let Some(holders) = reading.view.readable(shard.segment.pg, index) else { continue };
         let check = holders.ask(move |link| link.node.verify_shard(link.device, shard));
         // Nobody waits for it: a failing disk may take long.
-        drop(reading.shared.env.spawn("damaged source", async move { drop(check.await) }));
+        drop(reading.pool.env.spawn("damaged source", async move { drop(check.await) }));
     }
 }
 
@@ -300,10 +296,10 @@ async fn salvage_sources(
     if all.len() <= k {
         return None;
     }
-    let _permit = reading.shared.salvages.permits.acquire().await.ok()?;
+    let _permit = reading.pool.salvages.permits.acquire().await.ok()?;
     let shards = join_all(all.iter().map(|source| read_as_it_is(reading, stripe, permit, source))).await;
-    let shared = Arc::clone(&reading.shared);
-    let right = reading.shared.env.behind(move || shared.salvages.run(&shared.codec, k, &shards, &except)).await?;
+    let pool = Arc::clone(&reading.pool);
+    let right = reading.pool.env.behind(move || pool.salvages.run(&pool.codec, k, &shards, &except)).await?;
     tracing::warn!(segment = %reading.segment, "too few shards were intact; salvaged them block by block");
     Some(right.into_iter().map(|(at, bytes)| Source { salvaged: Some(bytes), ..all[at] }).collect())
 }
@@ -351,7 +347,7 @@ async fn rebuild_from(
     sources: &[Source],
     wanted: &[usize],
 ) -> Result<Vec<Encoded>, Failure> {
-    let (shared, bytes) = (Arc::clone(&reading.shared), stripe.shard_bytes() as usize);
+    let (pool, bytes) = (Arc::clone(&reading.pool), stripe.shard_bytes() as usize);
     let reads = sources.iter().map(|source| source.read(reading, permit, bytes));
     let mut inputs = Vec::with_capacity(sources.len());
     for (at, answer) in join_all(reads).await.into_iter().enumerate() {
@@ -367,15 +363,15 @@ async fn rebuild_from(
     let is_computed = |index: &ShardIndex| inputs.len() > 1 && inputs.iter().all(|input| input.index != *index);
     let wanted: Vec<ShardIndex> = wanted.iter().map(|&index| ShardIndex(index as u8)).collect();
     let mut outputs: Vec<_> =
-        wanted.iter().copied().filter(is_computed).map(|index| (index, shared.bufs.get(bytes))).collect();
+        wanted.iter().copied().filter(is_computed).map(|index| (index, pool.bufs.get(bytes))).collect();
     let work = move || {
-        let hashes = decode(&shared, &inputs, &mut outputs);
+        let hashes = decode(&pool, &inputs, &mut outputs);
         // Buffers are given back by the caller: that takes a lock.
         (inputs, outputs, hashes)
     };
-    let (inputs, outputs, hashes) = reading.shared.env.behind(work).await;
+    let (inputs, outputs, hashes) = reading.pool.env.behind(work).await;
     if let Err(Failure::Damaged(at)) = &hashes {
-        reading.shared.stats.bad_sources.inc();
+        reading.pool.stats.bad_sources.inc();
         let index = sources[*at].index;
         tracing::warn!(segment = %reading.segment, index, "a shard's hash is wrong: not used as a source");
     }
@@ -397,7 +393,7 @@ struct Loaded {
 }
 
 /// Verifies the inputs, computes the outputs from them, and returns the hashes of the outputs.
-fn decode(shared: &Shared, inputs: &[Loaded], outputs: &mut [(ShardIndex, BufMut)]) -> Result<Vec<[u8; 32]>, Failure> {
+fn decode(pool: &Pool, inputs: &[Loaded], outputs: &mut [(ShardIndex, BufMut)]) -> Result<Vec<[u8; 32]>, Failure> {
     if let Some(at) = inputs.iter().position(|input| blake3::hash(&input.data) != input.hash) {
         return Err(Failure::Damaged(at));
     }
@@ -405,7 +401,7 @@ fn decode(shared: &Shared, inputs: &[Loaded], outputs: &mut [(ShardIndex, BufMut
         let present: Vec<(ShardIndex, &[u8])> = inputs.iter().map(|input| (input.index, &*input.data)).collect();
         let mut wanted: Vec<(ShardIndex, &mut [u8])> =
             outputs.iter_mut().map(|(index, data)| (*index, &mut **data)).collect();
-        shared.codec.reconstruct(&present, &mut wanted).map_err(|_| Failure::Store(StoreError::Internal))?;
+        pool.codec.reconstruct(&present, &mut wanted).map_err(|_| Failure::Store(StoreError::Internal))?;
     }
     Ok(outputs.iter().map(|(_, data)| blake3::hash(data).into()).collect())
 }

@@ -1,11 +1,12 @@
-//! Which devices carry a journal set, and which placement group a segment gets. Pure functions of the map.
+//! Which devices carry a journal set, and which placement group a segment gets.
 
+use crate::pool::Pool;
 use crate::view::{JournalRank, Link, View};
 use lsm_block::store::StoreError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xsan_types::random::first_word;
-use xsan_types::{DeviceId, PgId, PoolId, VolumeId};
+use xsan_types::{DeviceId, PgId, VolumeId};
 
 /// Hash of a volume and a number.
 pub(crate) fn hash(a: u64, b: u64) -> u64 {
@@ -84,20 +85,16 @@ pub(crate) fn preferred_domains(view: &View, full: &BTreeSet<DeviceId>) -> usize
 /// Under pressure, a segment goes to the emptiest of so many groups. Comparing all would send every writer to the same one.
 const CHOICES_UNDER_PRESSURE: usize = 8;
 
-/// A group for a segment: one of `among`, spread by hash. It has no full device if there is such a
-/// group, else the most space `left`.
-pub(crate) fn choose_pg(
-    view: &View,
-    among: &[u32],
-    pool: PoolId,
-    (volume, number): (VolumeId, u64),
-    full: &BTreeSet<DeviceId>,
-    is_under_pressure: bool,
-    left: impl Fn(u32) -> u64,
-) -> PgId {
-    let at = (hash(volume.0, number) % among.len().max(1) as u64) as usize;
-    let groups = || among.iter().copied().cycle().skip(at).take(among.len());
-    let choices = if is_under_pressure { CHOICES_UNDER_PRESSURE } else { 1 };
-    let open = groups().filter(|&group| !view.lies_on(group, full)).take(choices).max_by_key(|&group| left(group));
-    PgId { pool, index: open.or_else(|| groups().max_by_key(|&group| left(group))).unwrap_or(0) }
+impl Pool {
+    /// A group for a segment: one of those with the most positions up, spread by hash. It has no full device if there is such a
+    /// group, else the most space left.
+    pub(crate) fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId {
+        let (view, full) = (self.view(), self.full.devices.lock());
+        let at = (hash(volume.0, number) % view.best.len().max(1) as u64) as usize;
+        let groups = || view.best.iter().copied().cycle().skip(at).take(view.best.len());
+        let choices = if self.full.is_under_pressure() { CHOICES_UNDER_PRESSURE } else { 1 };
+        let left = |group: &u32| self.full.left_in(&view, *group);
+        let open = groups().filter(|&group| !view.lies_on(group, &full)).take(choices).max_by_key(left);
+        PgId { pool: self.id(), index: open.or_else(|| groups().max_by_key(left)).unwrap_or(0) }
+    }
 }

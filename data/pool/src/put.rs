@@ -1,7 +1,7 @@
 //! One shard onto the device of its position, whatever the map does meanwhile.
 
 use crate::encode::Encoded;
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::space::insist;
 use crate::view::View;
 use std::sync::Arc;
@@ -36,18 +36,18 @@ pub(crate) enum Claim {
 /// Writes a shard, flushed.
 /// If a device fails meanwhile and there is a new map, the position is given one more try.
 pub(crate) async fn put(
-    shared: Arc<Shared>,
+    pool: Arc<Pool>,
     segment: SegmentName,
     index: usize,
     shard: Encoded,
     claim: Claim,
 ) -> Result<(), PutFailure> {
-    let changes = shared.changes();
+    let changes = pool.changes();
     let bytes: u64 = shard.data.iter().map(|piece| piece.len() as u64).sum();
     let mut failure = PutFailure::Offline;
     for _ in 0..2 {
         let seen = *changes.borrow();
-        let view = shared.view();
+        let view = pool.view();
         let Some(link) = view.up_position(segment.pg, index) else { return Err(failure) };
         let request = PutShard {
             device: link.device,
@@ -60,34 +60,34 @@ pub(crate) async fn put(
         let started = match claim {
             Claim::Repair(priority) => link.node.put_shard_with(request, priority),
             Claim::Copy { unsealed_bytes, .. } => {
-                let first = link.node.put_shard_with(request.clone(), shared.full.cleaning_priority());
-                let (shared, link) = (Arc::clone(&shared), Arc::clone(link));
+                let first = link.node.put_shard_with(request.clone(), pool.full.cleaning_priority());
+                let (pool, link) = (Arc::clone(&pool), Arc::clone(link));
                 Box::pin(async move {
                     match first.await {
                         Err(NodeError::NoSpace) => {
                             let _claim =
-                                shared.claim_reserve(&link, bytes, unsealed_bytes / shared.scheme().k() as u64).await?;
+                                pool.claim_reserve(&link, bytes, unsealed_bytes / pool.scheme().k() as u64).await?;
                             link.node.put_shard(PutShard { room: Room::Reserve, ..request }).await
                         }
                         answer => answer,
                     }
                 })
             }
-            Claim::Insisting => insist(&shared, link, bytes, move |link, room| {
-                link.node.put_shard(PutShard { room, ..request.clone() })
-            }),
+            Claim::Insisting => {
+                insist(&pool, link, bytes, move |link, room| link.node.put_shard(PutShard { room, ..request.clone() }))
+            }
         };
         let has_position = |now: &View| now.up_position(segment.pg, index).is_some_and(|it| it.device == link.device);
-        let error = match shared.while_map(has_position, started).await.unwrap_or(Err(NodeError::Unavailable)) {
+        let error = match pool.while_map(has_position, started).await.unwrap_or(Err(NodeError::Unavailable)) {
             Ok(()) => {
-                shared.stats.shard_write_bytes.add(bytes);
+                pool.stats.shard_write_bytes.add(bytes);
                 return Ok(());
             }
             Err(error) => error,
         };
         failure = if error == NodeError::NoSpace { PutFailure::NoSpace } else { PutFailure::Offline };
         if let NodeError::StaleEpoch { current } = error {
-            wait_for_epoch(&shared, current).await;
+            wait_for_epoch(&pool, current).await;
         } else if matches!(error, NodeError::Unavailable | NodeError::NoSpace) {
             // One line per shard would flood the log. Offline and full devices are reported once.
             tracing::debug!(%segment, index, device = %link.device, %error, "a shard was not written");
@@ -102,9 +102,9 @@ pub(crate) async fn put(
 }
 
 /// Waits for a map that is as new as the node's, but not for ever.
-pub(crate) async fn wait_for_epoch(shared: &Shared, epoch: xsan_types::Epoch) {
-    let newer = shared.until_map(|view| view.map.epoch >= epoch);
-    if shared.env.timeout(shared.config.map_wait, newer).await.is_none() {
+pub(crate) async fn wait_for_epoch(pool: &Pool, epoch: xsan_types::Epoch) {
+    let newer = pool.until_map(|view| view.map.epoch >= epoch);
+    if pool.env.timeout(pool.config.map_wait, newer).await.is_none() {
         tracing::warn!(%epoch, "a node has a newer placement map, which this host has not received");
     }
 }

@@ -3,10 +3,10 @@
 
 use crate::degraded::{self, Column, Own};
 use crate::load::InFlight;
-use crate::pool::Shared;
-use crate::repair;
+use crate::pool::Pool;
 use crate::stand_ins::{self, Failed, Substitutes};
 use crate::view::{Holders, View};
+use crate::{bucket, repair};
 use futures::future::{Either, join_all, poll_immediate, select};
 use lsm_block::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::future::poll_fn;
@@ -36,7 +36,7 @@ pub(crate) const BLOCK: usize = BLOCK_BYTES as usize;
 /// What all parts of one read share.
 #[derive(Clone)]
 pub(crate) struct Reading {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) pool: Arc<Pool>,
     pub(crate) view: Arc<View>,
     pub(crate) segment: SegmentName,
     /// First byte in the segment, for errors.
@@ -49,9 +49,9 @@ pub(crate) struct Reading {
 
 impl Reading {
     /// Of a whole segment, for repair.
-    pub(crate) fn in_background(shared: &Arc<Shared>, segment: SegmentName) -> Self {
-        let (view, wanted_by) = (shared.view(), WantedBy::Background);
-        Self { shared: Arc::clone(shared), view, segment, offset: 0, wanted_by, substitutes: Vec::new() }
+    pub(crate) fn in_background(pool: &Arc<Pool>, segment: SegmentName) -> Self {
+        let (view, wanted_by) = (pool.view(), WantedBy::Background);
+        Self { pool: Arc::clone(pool), view, segment, offset: 0, wanted_by, substitutes: Vec::new() }
     }
 
     /// Whom to ask for the shard of a position, and under which id; `None`: none of them is up.
@@ -131,13 +131,13 @@ impl ShardRead {
     /// Asks the device of a position, or where the position was before it moved; `None`: none of them is up.
     pub(crate) fn start(reading: &Reading, index: usize, offset: u64, bytes: usize) -> Option<Self> {
         let (holders, shard) = reading.source(index)?;
-        let (shared, link) = (&reading.shared, holders.first);
-        shared.stats.shard_reads.inc();
-        shared.stats.shard_read_bytes.add(bytes as u64);
+        let (pool, link) = (&reading.pool, holders.first);
+        pool.stats.shard_reads.inc();
+        pool.stats.shard_read_bytes.add(bytes as u64);
         // Background reads wait behind whole shards: their times say nothing of the device.
         let is_bulk = reading.wanted_by == WantedBy::Background;
-        let started = (!is_bulk && link.load.is_sampled()).then(|| shared.env.now());
-        let priority = shared.full.cleaning_priority();
+        let started = (!is_bulk && link.load.is_sampled()).then(|| pool.env.now());
+        let priority = pool.full.cleaning_priority();
         // A read has at most a segment's 64 MiB.
         let answer = holders.ask(move |link| match is_bulk {
             true => link.node.read_shard_with(link.device, shard, offset, bytes as u32, priority),
@@ -146,9 +146,9 @@ impl ShardRead {
         Some(Self { answer, bytes, started, load: link.load.begin_read() })
     }
 
-    pub(crate) fn poll_answer(&mut self, shared: &Shared, context: &mut Context<'_>) -> Poll<Result<Buf, NodeError>> {
+    pub(crate) fn poll_answer(&mut self, pool: &Pool, context: &mut Context<'_>) -> Poll<Result<Buf, NodeError>> {
         let answer = ready!(self.answer.as_mut().poll(context));
-        self.note_time(shared);
+        self.note_time(pool);
         Poll::Ready(match answer {
             // Fewer bytes than asked for are no bytes.
             Ok(buf) if buf.len() != self.bytes => Err(NodeError::Corrupt),
@@ -157,16 +157,16 @@ impl ShardRead {
     }
 
     /// The answer, however long it takes.
-    pub(crate) async fn wait(&mut self, shared: &Shared) -> Result<Buf, NodeError> {
-        poll_fn(|context| self.poll_answer(shared, context)).await
+    pub(crate) async fn wait(&mut self, pool: &Pool) -> Result<Buf, NodeError> {
+        poll_fn(|context| self.poll_answer(pool, context)).await
     }
 
     /// Counts the time up to now as this device's.
-    fn note_time(&mut self, shared: &Shared) {
+    fn note_time(&mut self, pool: &Pool) {
         let Some(started) = self.started.take() else { return };
-        let took = shared.env.now().since(started);
+        let took = pool.env.now().since(started);
         if self.load.record(took) {
-            shared.refresh_late_after();
+            pool.refresh_late_after();
         }
     }
 }
@@ -188,14 +188,14 @@ pub(crate) enum Attempt {
 /// Waits for the first device for as long as its peers would need.
 async fn attempt(reading: &Reading, unit: &Unit, read: Option<ShardRead>) -> Attempt {
     let Some(mut read) = read else { return Attempt::Offline };
-    let shared = &*reading.shared;
+    let pool = &*reading.pool;
     let answer = if read.load.is_late() {
         // Others wait for this device already: no use in waiting as well.
-        poll_immediate(read.wait(shared)).await
+        poll_immediate(read.wait(pool)).await
     } else if reading.wanted_by == WantedBy::Background {
-        shared.env.timeout(BACKGROUND_LATE_AFTER, read.wait(shared)).await
+        pool.env.timeout(BACKGROUND_LATE_AFTER, read.wait(pool)).await
     } else {
-        shared.env.timeout(shared.late_after(), read.wait(shared)).await
+        pool.env.timeout(pool.late_after(), read.wait(pool)).await
     };
     match answer {
         Some(answer) => judge(unit, answer),
@@ -235,7 +235,7 @@ async fn settle(reading: &Reading, unit: &Unit, attempt: Attempt, have: &[Column
 /// Reads a unit from its own device, however long that takes, or else from the others.
 pub(crate) async fn read_unit(reading: &Reading, unit: &Unit, have: &[Column]) -> Result<Buf, StoreError> {
     let attempt = match start(reading, unit) {
-        Some(mut read) => judge(unit, read.wait(&reading.shared).await),
+        Some(mut read) => judge(unit, read.wait(&reading.pool).await),
         None => Attempt::Offline,
     };
     settle(reading, unit, attempt, have).await
@@ -243,28 +243,28 @@ pub(crate) async fn read_unit(reading: &Reading, unit: &Unit, have: &[Column]) -
 
 /// Asks the other devices as well and takes what verifies first.
 async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Column]) -> Result<Buf, StoreError> {
-    let shared = &*reading.shared;
+    let pool = &*reading.pool;
     let (started, load) = (first.started, Arc::clone(&*first.load));
     // Guests do not wait for a device that is called late: each of their reads there becomes k more.
     let late = (reading.wanted_by != WantedBy::Background).then(|| load.mark_late());
     // Only so many reads may be hedged: when everything is slow, asking more often makes it slower.
     // But a device that stalls for good earns nothing more for those that wait for it.
     for _ in 0..HEDGE_ROUNDS_MAX {
-        if shared.hedges.spend() {
+        if pool.hedges.spend() {
             break;
         }
-        if let Some(answer) = shared.env.timeout(shared.late_after(), first.wait(shared)).await {
+        if let Some(answer) = pool.env.timeout(pool.late_after(), first.wait(pool)).await {
             return settle(reading, unit, judge(unit, answer), have).await;
         }
     }
-    shared.stats.hedges.inc();
+    pool.stats.hedges.inc();
     let rebuilt = pin!(degraded::rebuild(reading, unit, Own::Pending, have));
-    let waiting = pin!(first.wait(shared));
+    let waiting = pin!(first.wait(pool));
     let (own, rebuilt) = match select(waiting, rebuilt).await {
         Either::Left((answer, rebuilt)) => {
             drop(late);
             if load.inflight() > 1 {
-                shared.hedges.note_waste();
+                pool.hedges.note_waste();
             }
             match judge(unit, answer) {
                 Attempt::Good(buf) => return Ok(buf),
@@ -272,10 +272,10 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
             }
         }
         Either::Right((Ok(buf), _)) => {
-            shared.stats.hedge_wins.inc();
+            pool.stats.hedge_wins.inc();
             // The late one is not waited for any more: what it took so far is the least it would have taken.
             if let Some(started) = started {
-                load.record(shared.env.now().since(started));
+                load.record(pool.env.now().since(started));
             }
             return Ok(buf);
         }
@@ -294,20 +294,20 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
 }
 
 /// A read of a segment; see `SegmentStore::read`. The devices are asked before this returns.
-pub(crate) fn read(shared: &Arc<Shared>, read: SegmentRead) -> StoreResult<Buf> {
-    shared.stats.reads.inc();
-    shared.hedges.earn();
-    read_from(shared, read, Vec::new())
+pub(crate) fn read(pool: &Arc<Pool>, read: SegmentRead) -> StoreResult<Buf> {
+    pool.stats.reads.inc();
+    pool.hedges.earn();
+    read_from(pool, read, Vec::new())
 }
 
-/// The answer of `first`, or else of the same read with stand-ins. `has_asked_bucket`: `first` includes the pool's bucket.
-pub(crate) fn or_stand_ins(
-    shared: &Arc<Shared>,
-    read: SegmentRead,
-    has_asked_bucket: bool,
-    first: StoreResult<Buf>,
-) -> StoreResult<Buf> {
-    let shared = Arc::clone(shared);
+/// Reads from the positions, the bucket or stand-ins.
+pub(crate) fn anywhere(pool: &Arc<Pool>, read: SegmentRead) -> StoreResult<Buf> {
+    let bucket = pool.cold.bucket().filter(|_| read.may_be_cold);
+    let (pool, has_asked_bucket) = (Arc::clone(pool), bucket.is_some());
+    let first = match bucket {
+        None => self::read(&pool, read.clone()),
+        Some(bucket) => bucket::read(&pool, bucket, read.clone()),
+    };
     Box::pin(async move {
         let error = match first.await {
             Ok(buf) => return Ok(buf),
@@ -320,15 +320,15 @@ pub(crate) fn or_stand_ins(
         // Open rows are never cold, and are read by blocks: pages and footers have one checksum.
         let may_have_stand_ins = read.may_be_cold || matches!(read.check, Check::Whole(_));
         let failed = Failed { segment: read.segment, error, may_be_outdated, may_have_stand_ins };
-        Box::pin(stand_ins::retry(&shared, failed, |substitutes| read_from(&shared, read.clone(), substitutes))).await
+        Box::pin(stand_ins::retry(&pool, failed, |substitutes| read_from(&pool, read.clone(), substitutes))).await
     })
 }
 
-fn read_from(shared: &Arc<Shared>, read: SegmentRead, substitutes: Substitutes) -> StoreResult<Buf> {
-    let Ok(stripe) = validate(shared, &read) else { return Box::pin(std::future::ready(Err(StoreError::Internal))) };
+fn read_from(pool: &Arc<Pool>, read: SegmentRead, substitutes: Substitutes) -> StoreResult<Buf> {
+    let Ok(stripe) = validate(pool, &read) else { return Box::pin(std::future::ready(Err(StoreError::Internal))) };
     let reading = Reading {
-        shared: Arc::clone(shared),
-        view: shared.view(),
+        pool: Arc::clone(pool),
+        view: pool.view(),
         segment: read.segment,
         offset: read.offset,
         wanted_by: read.wanted_by,
@@ -348,7 +348,7 @@ fn read_from(shared: &Arc<Shared>, read: SegmentRead, substitutes: Substitutes) 
     }
 }
 
-fn validate(shared: &Shared, read: &SegmentRead) -> Result<Stripe, StoreError> {
+fn validate(pool: &Pool, read: &SegmentRead) -> Result<Stripe, StoreError> {
     let is_inside = read.offset.checked_add(read.length.into()).is_some_and(|end| end <= read.segment_bytes);
     let length = read.length as usize;
     let check_fits = match &read.check {
@@ -358,12 +358,12 @@ fn validate(shared: &Shared, read: &SegmentRead) -> Result<Stripe, StoreError> {
     if !is_inside || !read.offset.is_multiple_of(BLOCK_BYTES) || !check_fits {
         return Err(StoreError::Internal);
     }
-    shared.stripe(read.segment_bytes)
+    pool.stripe(read.segment_bytes)
 }
 
 /// The position to ask for a piece: that of its shard, or for copies the least busy device that is up, preferably a near one.
 fn position_of(reading: &Reading, piece: &Piece) -> usize {
-    let scheme = reading.shared.scheme();
+    let scheme = reading.pool.scheme();
     if !scheme.is_replica() {
         return piece.shard.0.into();
     }
@@ -403,7 +403,7 @@ fn read_one(reading: Reading, piece: Piece, bytes: usize, length: usize, check: 
                 slow.await?
             }
         };
-        reading.shared.stats.read_bytes.add(length as u64);
+        reading.pool.stats.read_bytes.add(length as u64);
         Ok(if buf.len() == length { buf } else { buf.slice(..length) })
     })
 }
@@ -411,7 +411,7 @@ fn read_one(reading: Reading, piece: Piece, bytes: usize, length: usize, check: 
 /// Counts reads for which something was offline or damaged; late is counted as hedged.
 fn count_degraded(reading: &Reading, attempt: Attempt) -> Attempt {
     if !matches!(attempt, Attempt::Good(_) | Attempt::Late(_)) {
-        reading.shared.stats.degraded_reads.inc();
+        reading.pool.stats.degraded_reads.inc();
     }
     attempt
 }
@@ -468,7 +468,7 @@ fn read_many(reading: Reading, stripe: Stripe, read: SegmentRead) -> StoreResult
         let attempts = join_all(units.iter().zip(first).map(|(unit, first)| attempt(&reading, unit, first))).await;
         let bufs = Box::pin(complete_all(&reading, &units, attempts)).await?;
         let length = read.length as usize;
-        let mut answer = reading.shared.bufs.get(holders.iter().map(|place| place.bytes).sum());
+        let mut answer = reading.pool.bufs.get(holders.iter().map(|place| place.bytes).sum());
         for place in &holders {
             let bytes = bufs.get(place.unit).and_then(|buf| buf.get(place.inside..place.inside + place.bytes));
             let bytes = bytes.ok_or(StoreError::Internal)?;
@@ -479,10 +479,10 @@ fn read_many(reading: Reading, stripe: Stripe, read: SegmentRead) -> StoreResult
         if let Check::Whole(crc) = read.check
             && crc32c(&answer) != crc
         {
-            reading.shared.stats.degraded_reads.inc();
+            reading.pool.stats.degraded_reads.inc();
             answer = Box::pin(degraded::untangle(&reading, &stripe, &units, &read, crc)).await?;
         }
-        reading.shared.stats.read_bytes.add(length as u64);
+        reading.pool.stats.read_bytes.add(length as u64);
         Ok(answer)
     })
 }
@@ -495,7 +495,7 @@ async fn complete_all(reading: &Reading, units: &[Unit], attempts: Vec<Attempt>)
     };
     let have: Vec<Column> = units.iter().zip(&attempts).filter_map(column).collect();
     if attempts.iter().any(|attempt| !matches!(attempt, Attempt::Good(_) | Attempt::Late(_))) {
-        reading.shared.stats.degraded_reads.inc();
+        reading.pool.stats.degraded_reads.inc();
     }
     let completed = units.iter().zip(attempts).map(|(unit, attempt)| complete(reading, unit, attempt, &have));
     join_all(completed).await.into_iter().collect()

@@ -24,24 +24,24 @@ pub(crate) fn differences(reading: &Reading, index: usize, offset: u64, wrong: O
 
 /// Starts one repair, unless too many are running.
 fn rewrite(reading: &Reading, index: usize, offset: u64, data: Buf) {
-    let shared = &reading.shared;
+    let pool = &reading.pool;
     let blocks = (data.len() / BLOCK) as u64;
-    shared.stats.damaged_blocks.add(blocks);
-    let Some((holders, shard)) = reading.source(index) else { return shared.stats.repairs_failed.add(blocks) };
-    let Ok(permit) = Arc::clone(&shared.repairs).try_acquire_owned() else {
-        return shared.stats.repairs_failed.add(blocks);
+    pool.stats.damaged_blocks.add(blocks);
+    let Some((holders, shard)) = reading.source(index) else { return pool.stats.repairs_failed.add(blocks) };
+    let Ok(permit) = Arc::clone(&pool.repairs).try_acquire_owned() else {
+        return pool.stats.repairs_failed.add(blocks);
     };
-    let shared = Arc::clone(shared);
+    let pool = Arc::clone(pool);
     let device = holders.first.device;
     let repair = holders.ask(move |link| link.node.repair_shard(link.device, shard, offset, data.clone()));
-    reading.shared.env.spawn("repair", async move {
+    reading.pool.env.spawn("repair", async move {
         match repair.await {
             Ok(()) => {
-                shared.stats.repaired_blocks.add(blocks);
+                pool.stats.repaired_blocks.add(blocks);
                 tracing::warn!(%shard, %device, offset, blocks, "damaged blocks rewritten");
             }
             Err(error) => {
-                shared.stats.repairs_failed.add(blocks);
+                pool.stats.repairs_failed.add(blocks);
                 tracing::warn!(%shard, %device, offset, blocks, %error, "damaged blocks not rewritten");
             }
         }

@@ -9,7 +9,7 @@
 
 use crate::encode::{Body, encode_row};
 use crate::hasher::ShardHasher;
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::space::insist;
 use crate::task::{Pacer, is_worth_moving};
 use crate::view::Link;
@@ -44,7 +44,7 @@ struct Position {
 pub(crate) struct Rows(Arc<Inner>);
 
 struct Inner {
-    shared: Arc<Shared>,
+    pool: Arc<Pool>,
     segment: SegmentName,
     positions: Vec<Position>,
     state: Mutex<State>,
@@ -106,11 +106,11 @@ async fn position(link: Arc<Link>) -> Result<Position, StoreError> {
 }
 
 /// Opens a segment.
-pub(crate) fn open(shared: &Arc<Shared>, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {
-    let shared = Arc::clone(shared);
-    let width = shared.scheme().width();
-    let view = shared.view();
-    if !crate::loss::takes_rows(&view, shared.scheme(), segment.pg) {
+pub(crate) fn open(pool: &Arc<Pool>, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {
+    let pool = Arc::clone(pool);
+    let width = pool.scheme().width();
+    let view = pool.view();
+    if !crate::loss::takes_rows(&view, pool.scheme(), segment.pg) {
         return Box::pin(std::future::ready(Err(StoreError::TooFew { found: 0, needed: width })));
     }
     let links: Vec<Arc<Link>> = (0..width).filter_map(|index| view.up_position(segment.pg, index).cloned()).collect();
@@ -121,13 +121,13 @@ pub(crate) fn open(shared: &Arc<Shared>, segment: SegmentName) -> StoreResult<Ar
         let positions = join_all(links.into_iter().map(position)).await.into_iter().collect::<Result<_, _>>()?;
         let state = State {
             queue: VecDeque::new(),
-            last: Band::new(shared.scheme().k(), 0..0),
+            last: Band::new(pool.scheme().k(), 0..0),
             complete: 0,
             failed: None,
             finish: FinishState::Open,
-            work: Some(Box::new(Work::new(shared.scheme()))),
+            work: Some(Box::new(Work::new(pool.scheme()))),
         };
-        let inner = Inner { shared, segment, positions, state: Mutex::new(state), wake: Notify::new() };
+        let inner = Inner { pool, segment, positions, state: Mutex::new(state), wake: Notify::new() };
         Ok(Arc::new(Rows(Arc::new(inner))) as Arc<dyn RowWriter>)
     })
 }
@@ -240,7 +240,7 @@ impl Inner {
         drop(state);
         match work {
             Some(work) => {
-                let env = &self.shared.env;
+                let env = &self.pool.env;
                 // No append is in flight, so a change of the worker, and with it of the connections, reorders none.
                 let other = env.on_neighbor(self.segment.number).filter(|_| is_worth_moving(env, bytes));
                 other.as_ref().unwrap_or(env).spawn("rows", run(Arc::clone(self), work));
@@ -262,7 +262,7 @@ fn row_error(device: DeviceId, error: &NodeError) -> StoreError {
 
 /// Works until there is nothing to do, or the segment has failed.
 async fn run(inner: Arc<Inner>, mut work: Box<Work>) {
-    let mut changes = inner.shared.changes();
+    let mut changes = inner.pool.changes();
     let mut pacer = Pacer::default();
     loop {
         if let Err(error) = step(&inner, &mut work, &mut changes, &mut pacer).await {
@@ -302,7 +302,7 @@ async fn step(
     if let Some((index, piece)) = work.to_hash.pop_front() {
         work.to_hash_bytes -= piece.len();
         if let Some(hasher) = work.hashers.get_mut(index) {
-            hasher.update(&piece, &inner.shared.bufs);
+            hasher.update(&piece, &inner.pool.bufs);
         }
         pacer.spend(piece.len()).await;
         return Ok(());
@@ -323,7 +323,7 @@ async fn step(
 
 /// Whether every device is still believed to answer; one that is not may never do.
 fn all_up(inner: &Inner) -> Result<(), StoreError> {
-    let view = inner.shared.view();
+    let view = inner.pool.view();
     let is_down = |position: &&Position| !view.link(position.link.device).is_some_and(|link| link.up);
     match inner.positions.iter().find(is_down) {
         Some(position) => Err(StoreError::Unavailable { device: position.link.device }),
@@ -340,7 +340,7 @@ async fn start_job(inner: &Arc<Inner>, work: &mut Work, job: Job, pacer: &mut Pa
             write(inner, work, band, data, flush, pacer).await
         }
         Job::Finish { last, footer, done } => {
-            let shard_bytes = inner.shared.stripe(last.segment_bytes() + footer.len() as u64)?.shard_bytes();
+            let shard_bytes = inner.pool.stripe(last.segment_bytes() + footer.len() as u64)?.shard_bytes();
             work.finish = Some((shard_bytes, done));
             // The last row of a segment is only as high as its bytes need: they lie in it as in a band.
             let height = (shard_bytes - last.shard_bytes().end) / BLOCK_BYTES;
@@ -358,12 +358,12 @@ async fn write(
     flush: bool,
     pacer: &mut Pacer,
 ) -> Result<(), StoreError> {
-    let shared = &*inner.shared;
+    let pool = &*inner.pool;
     let body = Body::new(data);
     let mut shards: Vec<Vec<Buf>> = vec![Vec::new(); inner.positions.len()];
     let mut start = 0;
     for part in band.by_row() {
-        let units = encode_units(shared, &body, start, part, pacer).await?;
+        let units = encode_units(pool, &body, start, part, pacer).await?;
         start += u64::from(part.blocks()) * BLOCK_BYTES;
         for (index, pieces) in units.into_iter().enumerate() {
             for piece in pieces.iter().filter(|_| index < work.hashers.len()) {
@@ -375,9 +375,9 @@ async fn write(
     }
     let Range { start: offset, end } = band.shard_bytes();
     for ((index, position), pieces) in inner.positions.iter().enumerate().zip(shards).filter(|_| end > offset) {
-        shared.stats.shard_write_bytes.add(end - offset);
+        pool.stats.shard_write_bytes.add(end - offset);
         let (incarnation, shard) = (position.incarnation, inner.shard(index));
-        let answer = insist(&inner.shared, &position.link, end - offset, move |link, room| {
+        let answer = insist(&inner.pool, &position.link, end - offset, move |link, room| {
             link.node.append_shard_with(
                 link.device,
                 incarnation,
@@ -395,24 +395,24 @@ async fn write(
 /// What the k + m shards have of a band that lies in one row, and at `start` of `body`. Data is the caller's memory wherever it
 /// is aligned.
 async fn encode_units(
-    shared: &Shared,
+    pool: &Pool,
     body: &Body,
     start: u64,
     band: Band,
     pacer: &mut Pacer,
 ) -> Result<Vec<Vec<Buf>>, StoreError> {
-    let (scheme, unit) = (shared.scheme(), band.shard_blocks().len() * BLOCK_BYTES as usize);
+    let (scheme, unit) = (pool.scheme(), band.shard_blocks().len() * BLOCK_BYTES as usize);
     let mut units = Vec::with_capacity(scheme.width());
     for shard in 0..scheme.k() {
-        let (pieces, copied) = body.unit(&shared.bufs, start + (shard * unit) as u64, unit);
+        let (pieces, copied) = body.unit(&pool.bufs, start + (shard * unit) as u64, unit);
         units.push(pieces);
         pacer.spend(copied).await;
     }
     if scheme.is_replica() {
         return Ok(vec![units.concat(); scheme.width()]);
     }
-    let mut parity: Vec<BufMut> = (scheme.k()..scheme.width()).map(|_| shared.bufs.get(unit)).collect();
-    encode_row(&shared.codec, &units, &mut parity)?;
+    let mut parity: Vec<BufMut> = (scheme.k()..scheme.width()).map(|_| pool.bufs.get(unit)).collect();
+    encode_row(&pool.codec, &units, &mut parity)?;
     units.extend(parity.into_iter().map(|shard| vec![shard.freeze()]));
     pacer.spend(scheme.k() * unit).await;
     Ok(units)
@@ -436,8 +436,8 @@ fn take_answer(
         && let Some(first) = work.waiting.pop_front()
     {
         inner.state.lock().complete = first.shard_bytes;
-        inner.shared.stats.row_appends.inc();
-        inner.shared.stats.row_bytes.add(first.segment_bytes);
+        inner.pool.stats.row_appends.inc();
+        inner.pool.stats.row_bytes.add(first.segment_bytes);
         // A caller who does not wait any more does not want to know.
         let _ = first.done.send(Ok(work.flushed.iter().all(|length| *length >= first.shard_bytes)));
     }
@@ -483,7 +483,7 @@ async fn settle(inner: &Arc<Inner>, work: &mut Work, changes: &mut watch::Receiv
         answer.map_err(|error| row_error(inner.device(index), &error))?;
     }
     inner.state.lock().finish = FinishState::Finished;
-    inner.shared.stats.rows_finished.inc();
+    inner.pool.stats.rows_finished.inc();
     if let Some((_, done)) = work.finish.take() {
         // As above: whoever has gone does not want to know.
         let _ = done.send(Ok(true));

@@ -2,7 +2,7 @@
 
 use crate::backlog;
 use crate::encode::{self, Body};
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::put::{Claim, PutFailure, put};
 use crate::stand_ins::{self, Ledger, Sealed};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -18,7 +18,7 @@ const QUEUED_BYTES_MIN: u64 = 1 << 20;
 
 /// Seals a segment; see `SegmentStore::seal` and `seal_copy`.
 pub(crate) async fn seal(
-    shared: Arc<Shared>,
+    pool: Arc<Pool>,
     segment: SegmentName,
     body: Vec<Buf>,
     claim: Claim,
@@ -26,28 +26,28 @@ pub(crate) async fn seal(
 ) -> Result<Holes, StoreError> {
     let body = Body::new(body);
     let length = body.length();
-    let stripe = shared.stripe(length)?;
+    let stripe = pool.stripe(length)?;
     let (k, width) = (stripe.k(), stripe.scheme().width());
-    let is_queued = claim == Claim::Insisting && length >= QUEUED_BYTES_MIN && shared.full.is_everywhere();
-    let _permit = if is_queued { Some(shared.full.seal.lock().await) } else { None };
+    let is_queued = claim == Claim::Insisting && length >= QUEUED_BYTES_MIN && pool.full.is_everywhere();
+    let _permit = if is_queued { Some(pool.full.seal.lock().await) } else { None };
     let shard_bytes = stripe.shard_bytes();
-    let queued = backlog::admit(&shared, segment.pg, shard_bytes).await;
-    let mut memory = shared.encode_memory(shard_bytes * width as u64).await;
-    let reachable = count_up(&shared, segment, width);
+    let queued = backlog::admit(&pool, segment.pg, shard_bytes).await;
+    let mut memory = pool.encode_memory(shard_bytes * width as u64).await;
+    let reachable = count_up(&pool, segment, width);
     if reachable < k {
         // Before the work, not after it: the caller waits for a node and repeats.
         return Err(StoreError::TooFew { found: reachable, needed: k });
     }
     // It takes many milliseconds: not on the thread that answers guests.
-    let encoding = Arc::clone(&shared);
-    let shards = shared.env.compute(move || encode::encode(&encoding, &stripe, &body)).await?;
+    let encoding = Arc::clone(&pool);
+    let shards = pool.env.compute(move || encode::encode(&encoding, &stripe, &body)).await?;
     let (mut puts, share) = (FuturesUnordered::new(), memory.num_permits() / width);
     for (index, queued) in queued.into_iter().enumerate() {
         let shard = encode::shard_of(&shards, index).ok_or(StoreError::Internal)?.clone();
-        let (shared, memory) = (Arc::clone(&shared), memory.split(share));
+        let (pool, memory) = (Arc::clone(&pool), memory.split(share));
         // A shard that is written frees its memory at once, so a slow disk holds only its own.
         puts.push(async move {
-            let result = put(shared, segment, index, shard.clone(), claim).await;
+            let result = put(pool, segment, index, shard.clone(), claim).await;
             drop(queued);
             result.err().map(|failure| (ShardIndex(index as u8), shard, failure, memory))
         });
@@ -68,18 +68,18 @@ pub(crate) async fn seal(
     if written < k {
         return Err(if is_full { StoreError::NoSpace } else { StoreError::TooFew { found: written, needed: k } });
     }
-    stand_ins::complete(&shared, &ledger, Sealed { segment, bytes: length, shard_bytes, missing, is_full, claim })
+    stand_ins::complete(&pool, &ledger, Sealed { segment, bytes: length, shard_bytes, missing, is_full, claim })
         .await?;
     if !holes.is_empty() {
         tracing::warn!(%segment, holes = holes.len(), "sealed with missing shards");
     }
-    shared.stats.seals.inc();
-    shared.stats.seal_bytes.add(length);
-    shared.stats.holes.add(holes.len() as u64);
-    Ok(shared.repairable(segment.pg, Holes(holes)))
+    pool.stats.seals.inc();
+    pool.stats.seal_bytes.add(length);
+    pool.stats.holes.add(holes.len() as u64);
+    Ok(pool.repairable(segment.pg, Holes(holes)))
 }
 
-fn count_up(shared: &Shared, segment: SegmentName, width: usize) -> usize {
-    let view = shared.view();
+fn count_up(pool: &Pool, segment: SegmentName, width: usize) -> usize {
+    let view = pool.view();
     (0..width).filter(|&index| view.up_position(segment.pg, index).is_some()).count()
 }

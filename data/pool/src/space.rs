@@ -2,7 +2,7 @@
 //! What an owner has taken on already goes into its reserve.
 
 use crate::balance::{Balance, Level, Levels};
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::stand_ins;
 use crate::view::{Link, View};
 use futures::future::join_all;
@@ -122,7 +122,7 @@ impl Full {
     }
 }
 
-impl Shared {
+impl Pool {
     /// Asks a device what space it has, and takes note if it is full. One that does not answer has other troubles.
     pub(crate) async fn ask_for_space(&self, link: &Link) -> Option<DeviceStatus> {
         let statuses = link.node.devices().await.unwrap_or_default();
@@ -265,7 +265,7 @@ impl Shared {
     /// Counts a volume as freeing space until the result is dropped.
     pub(crate) fn begin_freeing(self: &Arc<Self>) -> Permit {
         self.full.freeing.fetch_add(1, Ordering::Relaxed);
-        Box::new(DropGuard::new(Arc::clone(self), |shared| _ = shared.full.freeing.fetch_sub(1, Ordering::Relaxed)))
+        Box::new(DropGuard::new(Arc::clone(self), |pool| _ = pool.full.freeing.fetch_sub(1, Ordering::Relaxed)))
     }
 
     /// Whether space is being freed, by volumes of this process or others.
@@ -290,25 +290,25 @@ impl Shared {
 /// later. The first attempt starts at once. `NoSpace` comes from a device that is not full itself but lies in a full file system, or when
 /// it takes too long.
 pub(crate) fn insist<T: Send + 'static>(
-    shared: &Arc<Shared>,
+    pool: &Arc<Pool>,
     link: &Arc<Link>,
     bytes: u64,
     call: impl Fn(&Link, Room) -> NodeResult<T> + Send + 'static,
 ) -> NodeResult<T> {
-    let is_full = shared.full.devices.lock().contains(&link.device);
+    let is_full = pool.full.devices.lock().contains(&link.device);
     // Whoever takes the reserve unasked does not notice that it is being used up.
     let first = call(link, if is_full { Room::Reserve } else { Room::Free });
-    let (shared, link) = (Arc::clone(shared), Arc::clone(link));
+    let (pool, link) = (Arc::clone(pool), Arc::clone(link));
     Box::pin(async move {
         let mut answer = first.await;
         let (mut tries, mut asked_for_all) = (0, false);
         while matches!(answer, Err(NodeError::NoSpace)) && tries < TRIES {
-            let status = shared.ask_for_space(&link).await.ok_or(NodeError::Unavailable)?;
+            let status = pool.ask_for_space(&link).await.ok_or(NodeError::Unavailable)?;
             if asked_for_all && status.has_room() {
                 break;
             }
             if tries > 0 {
-                shared.env.sleep(TRY_AGAIN_AFTER).await;
+                pool.env.sleep(TRY_AGAIN_AFTER).await;
             }
             // Bytes that would be refused are not sent.
             if status.free() >= bytes {

@@ -14,15 +14,15 @@ const VERIFY_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
 /// Has every reachable shard of the segment verified in the background: a wrong result does not show which source was damaged.
 pub(crate) fn verify(reading: &Reading) {
-    let shared = &reading.shared;
-    for (holders, shard) in (0..shared.scheme().width()).filter_map(|index| reading.source(index)) {
+    let pool = &reading.pool;
+    for (holders, shard) in (0..pool.scheme().width()).filter_map(|index| reading.source(index)) {
         let admit = |shards: &mut BTreeSet<ShardId>| shards.len() < SHARDS_MAX && shards.insert(shard);
-        if !admit(&mut shared.suspects.lock()) {
+        if !admit(&mut pool.suspects.lock()) {
             continue;
         }
         let check = holders.ask(move |link| link.node.verify_shard(link.device, shard));
-        let (env, suspects) = (shared.env.clone(), Arc::clone(&shared.suspects));
-        drop(shared.env.spawn("suspect shard", async move {
+        let (env, suspects) = (pool.env.clone(), Arc::clone(&pool.suspects));
+        drop(pool.env.spawn("suspect shard", async move {
             drop(check.await);
             env.sleep(VERIFY_AGAIN_AFTER).await;
             suspects.lock().remove(&shard);

@@ -81,11 +81,8 @@ impl Entries {
         self.by_segment.get(&segment)
     }
 
-    pub(crate) fn layouts(&self) -> impl Iterator<Item = &Layout> {
-        self.layouts.keys()
-    }
-
-    pub(crate) fn sizes(&self) -> impl Iterator<Item = (&Layout, u64)> {
+    /// Each with the size of its segments.
+    pub(crate) fn layouts(&self) -> impl Iterator<Item = (&Layout, u64)> {
         self.layouts.iter().map(|(layout, (_, bytes))| (layout, *bytes))
     }
 

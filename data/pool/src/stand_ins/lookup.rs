@@ -1,7 +1,7 @@
 //! Finding stand-ins. Nothing durable says where they are, so all online devices are asked, and only after the positions have failed.
 
 use super::unless_offline;
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::view::Link;
 use futures::future::join_all;
 use lsm_block::store::StoreError;
@@ -29,14 +29,14 @@ pub(super) struct Found {
     silent: Option<DeviceId>,
 }
 
-pub(super) async fn find(shared: &Shared, segment: SegmentName) -> Found {
-    let (view, width) = (shared.view(), shared.scheme().width());
+pub(super) async fn find(pool: &Pool, segment: SegmentName) -> Found {
+    let (view, width) = (pool.view(), pool.scheme().width());
     // The segment's own shards sort just before its stand-ins.
     let first = SegmentName { pg: PgId { pool: PoolId(0), index: 0 }, ..segment };
     let after = Some(ShardId { segment: first, index: ShardIndex(0) });
     let lists = view.links().iter().filter(|link| link.up).map(|link| async move {
         let list = link.node.list_shards(link.device, segment.volume, after, 2 * width as u32);
-        let answer = shared.env.timeout(ANSWER_WITHIN, unless_offline(shared, link.device, list)).await;
+        let answer = pool.env.timeout(ANSWER_WITHIN, unless_offline(pool, link.device, list)).await;
         (link.device, answer.unwrap_or(Err(NodeError::Unavailable)))
     });
     let offline = view
@@ -90,7 +90,7 @@ pub(crate) struct Failed {
 
 /// Repeats the operation with stand-ins.
 pub(crate) async fn retry<T, F: Future<Output = Result<T, StoreError>>>(
-    shared: &Shared,
+    pool: &Pool,
     failed: Failed,
     attempt: impl Fn(Substitutes) -> F,
 ) -> Result<T, StoreError> {
@@ -100,13 +100,13 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, StoreError>>>(
     }
     let (mut tried, mut silent) = ((!may_be_outdated).then(Vec::new), None);
     for round in 0..ROUNDS {
-        let found = find(shared, segment).await;
+        let found = find(pool, segment).await;
         let chosen = choose(&(&found.stand_ins | &found.strays), round);
         silent = found.silent;
         if tried.as_ref() == Some(&chosen) {
             break;
         }
-        let view = shared.view();
+        let view = pool.view();
         let substitute = |one @ &StandIn { index, device }: &StandIn| {
             let id = if found.strays.contains(one) { ShardId { segment, index } } else { id_of(segment, index) };
             Some((usize::from(index.0), Arc::clone(view.link(device)?), id))

@@ -6,23 +6,22 @@ mod layout;
 mod ledger;
 mod lookup;
 
-pub(crate) use ledger::Ledger;
+pub(crate) use layout::Layout;
+pub(crate) use ledger::{Entry, Ledger};
 pub(crate) use lookup::{Failed, Substitutes, retry};
 
 use crate::encode::Encoded;
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::put::{Claim, PutFailure};
 use crate::view::{Link, View};
 use crate::{holes, members};
 use futures::future::join_all;
-use layout::Layout;
-use ledger::Entry;
 use lsm_block::store::stand_ins::{StandIn, id_of};
 use lsm_block::store::{PoolSpace, StoreError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_types::{DeviceId, PgId, SegmentName, ShardIndex};
+use xsan_types::{DeviceId, SegmentName, ShardIndex};
 use xsan_wire::node::{NodeError, PutShard, Room};
 
 /// Between two attempts to add the stand-ins that a segment lacks.
@@ -63,19 +62,19 @@ enum Space {
 }
 
 /// Whether new data may go without stand-ins. The witness never has space for all of them.
-pub(crate) fn are_waived(shared: &Shared, view: &View) -> bool {
-    view.map.stand_ins == StandIns::IfSpace && (view.relies_on_witness || *shared.full.waiver.lock() == Some(true))
+pub(crate) fn are_waived(pool: &Pool, view: &View) -> bool {
+    view.map.stand_ins == StandIns::IfSpace && (view.relies_on_witness || *pool.full.waiver.lock() == Some(true))
 }
 
 /// The part of a [`PoolSpace`] that describes copies with stand-ins. `online`: how many positions respond, for each group that takes new
 /// segments.
 pub(crate) fn pool_space(
-    shared: &Shared,
+    pool: &Pool,
     view: &View,
     online: &[usize],
     responds: impl Fn(&DeviceId) -> bool,
 ) -> PoolSpace {
-    let scheme = shared.scheme();
+    let scheme = pool.scheme();
     let Some(fewest) = online.iter().copied().min().filter(|fewest| *fewest < scheme.width()) else {
         return PoolSpace::default();
     };
@@ -91,14 +90,14 @@ pub(crate) fn pool_space(
     PoolSpace {
         stand_in_part: online.iter().map(part).sum::<f64>() / online.len().max(1) as f64,
         copies_survive: Some(survives),
-        bare_copies_survive: are_waived(shared, view).then(|| fewest.saturating_sub(scheme.k())),
+        bare_copies_survive: are_waived(pool, view).then(|| fewest.saturating_sub(scheme.k())),
         ..PoolSpace::default()
     }
 }
 
 /// Stand-ins of one segment that are being written.
 struct Placing<'a> {
-    shared: &'a Shared,
+    pool: &'a Pool,
     segment: SegmentName,
     shard_bytes: u64,
     layout: Layout,
@@ -112,7 +111,7 @@ struct Placing<'a> {
 impl Placing<'_> {
     fn plan(&self, counts: impl Fn(PutFailure) -> bool) -> Vec<(ShardIndex, Arc<Link>)> {
         let refused = self.refused.iter().filter(|(_, why)| counts(**why)).map(|(device, _)| *device).collect();
-        self.layout.plan(&self.shared.view(), self.shared.scheme(), &self.wanted, &refused)
+        self.layout.plan(&self.pool.view(), self.pool.scheme(), &self.wanted, &refused)
     }
 
     /// Whether more would be written if devices had space.
@@ -142,8 +141,8 @@ impl Placing<'_> {
             if targets.is_empty() {
                 return;
             }
-            let (shared, segment) = (self.shared, self.segment);
-            let puts = targets.iter().map(|(index, link)| put(shared, segment, *index, link, &shards[index], space));
+            let (pool, segment) = (self.pool, self.segment);
+            let puts = targets.iter().map(|(index, link)| put(pool, segment, *index, link, &shards[index], space));
             for ((index, link), answer) in targets.iter().zip(join_all(puts).await) {
                 match answer {
                     Ok(()) => drop(self.layout.stand_ins.insert(StandIn { index: *index, device: link.device })),
@@ -156,23 +155,22 @@ impl Placing<'_> {
 
 /// A node's answer, or `Unavailable` as soon as the map says that the device is offline.
 async fn unless_offline<T>(
-    shared: &Shared,
+    pool: &Pool,
     device: DeviceId,
     answer: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, NodeError> {
-    shared
-        .while_map(|view| view.link(device).is_some_and(|link| link.up), answer)
+    pool.while_map(|view| view.link(device).is_some_and(|link| link.up), answer)
         .await
         .unwrap_or(Err(NodeError::Unavailable))
 }
 
 async fn check_space(placing: &Placing<'_>, link: &Link, space: Space) -> Result<(), PutFailure> {
-    let (Placing { shared, is_essential, .. }, bytes) = (placing, placing.shard_bytes);
+    let (Placing { pool, is_essential, .. }, bytes) = (placing, placing.shard_bytes);
     if space == Space::Waived && !link.is_witness() {
         return Err(PutFailure::NoSpace);
     }
-    let asked = async { shared.ask_for_space(link).await.ok_or(NodeError::Unavailable) };
-    let status = unless_offline(shared, link.device, asked).await.ok().filter(|status| !status.failed);
+    let asked = async { pool.ask_for_space(link).await.ok_or(NodeError::Unavailable) };
+    let status = unless_offline(pool, link.device, asked).await.ok().filter(|status| !status.failed);
     let status = status.ok_or(PutFailure::Offline)?;
     let has_space = match space {
         // Guests' writes are waiting by then, so journals do not grow, and the seals of a takeover free them.
@@ -187,7 +185,7 @@ async fn check_space(placing: &Placing<'_>, link: &Link, space: Space) -> Result
 }
 
 async fn put(
-    shared: &Shared,
+    pool: &Pool,
     segment: SegmentName,
     index: ShardIndex,
     link: &Link,
@@ -197,18 +195,18 @@ async fn put(
     let (device, room) =
         (link.device, if matches!(space, Space::ForCopies(_) | Space::Reserve) { Room::Reserve } else { Room::Free });
     let bytes = shard.data.iter().map(|piece| piece.len() as u64).sum();
-    let (epoch, data) = (shared.view().map.epoch, shard.data.clone());
+    let (epoch, data) = (pool.view().map.epoch, shard.data.clone());
     let request = PutShard { device, shard: id_of(segment, index), epoch, hash: shard.hash, data, room };
     let write = async {
         let _claim = match space {
-            Space::ForCopies(spared) => Some(shared.claim_reserve(link, bytes, spared).await?),
+            Space::ForCopies(spared) => Some(pool.claim_reserve(link, bytes, spared).await?),
             _ => None,
         };
         link.node.put_shard(request).await
     };
-    match unless_offline(shared, device, write).await {
+    match unless_offline(pool, device, write).await {
         Ok(()) => {
-            shared.stats.shard_write_bytes.add(bytes);
+            pool.stats.shard_write_bytes.add(bytes);
             Ok(())
         }
         Err(error) => {
@@ -219,13 +217,13 @@ async fn put(
 }
 
 /// Deletes the stand-ins of positions that have their shards. Reconcile repeats what is lost.
-fn free(shared: &Arc<Shared>, segment: SegmentName, positions: &[ShardIndex]) {
+fn free(pool: &Arc<Pool>, segment: SegmentName, positions: &[ShardIndex]) {
     if positions.is_empty() {
         return;
     }
     let names: Vec<SegmentName> = positions.iter().map(|&index| id_of(segment, index).segment).collect();
-    let deleted = members::delete(shared, &names);
-    drop(shared.env.spawn("free stand-ins", async move { drop(deleted.await) }));
+    let deleted = members::delete(pool, &names);
+    drop(pool.env.spawn("free stand-ins", async move { drop(deleted.await) }));
 }
 
 /// The outcome of a seal's writes to the positions.
@@ -244,22 +242,22 @@ pub(crate) struct Sealed {
 ///
 /// # Errors
 /// The source of the segment must be kept: `NoSpace` if it needs stand-ins that do not fit, `TooFew` if it would survive no failure.
-pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Sealed) -> Result<(), StoreError> {
+pub(crate) async fn complete(pool: &Arc<Pool>, ledger: &Ledger, sealed: Sealed) -> Result<(), StoreError> {
     let Sealed { segment, bytes, shard_bytes, missing, is_full, claim } = sealed;
-    let scheme = shared.scheme();
+    let scheme = pool.scheme();
     let holes: Vec<ShardIndex> = missing.keys().copied().collect();
     let layout = Layout { pg: segment.pg, holes: holes.clone(), stand_ins: BTreeSet::new() };
     let (is_copy, sources_survive) = match claim {
         Claim::Copy { sources_survive, .. } => (true, sources_survive),
         _ => (false, 0),
     };
-    let view = shared.view();
-    let is_waived = are_waived(shared, &view);
+    let view = pool.view();
+    let is_waived = are_waived(pool, &view);
     let is_essential = !is_copy && (ledger.is_essential(segment) || is_waived && !ledger.is_waived(segment));
     // Only new data, and data that has no more redundancy already, may go without (P7).
     let may_lack = is_waived && !is_essential && layout.survives(&view, scheme).unwrap_or(0) >= sources_survive;
     let mut placing =
-        Placing { shared, segment, shard_bytes, layout, is_essential, wanted: holes.clone(), refused: BTreeMap::new() };
+        Placing { pool, segment, shard_bytes, layout, is_essential, wanted: holes.clone(), refused: BTreeMap::new() };
     placing.write(&missing, if may_lack { Space::Waived } else { Space::Free }).await;
     if !may_lack && placing.lacks_space() {
         placing.refused.retain(|_, why| *why != PutFailure::NoSpace);
@@ -270,7 +268,7 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
         };
         placing.write(&missing, space).await;
     }
-    let view = shared.view();
+    let view = pool.view();
     let survives = placing.layout.survives(&view, scheme).unwrap_or(0);
     let is_exposed = !holes.is_empty() && survives == 0;
     let lacks_space = placing.lacks_space() || (is_exposed || is_copy) && is_full;
@@ -293,7 +291,7 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     // An earlier attempt may have missed other positions.
     let mut stored = previous.map(|entry| entry.layout.holes).unwrap_or_default();
     stored.retain(|index| !holes.contains(index));
-    free(shared, segment, &stored);
+    free(pool, segment, &stored);
     if waits {
         Err(StoreError::NoSpace)
     } else if is_too_weak {
@@ -305,22 +303,22 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
 
 /// Follows an attempt to fill the holes `asked`, of which `left` remain: frees the stand-ins of the others, and adds those that are missing.
 pub(crate) async fn after_repair(
-    shared: &Arc<Shared>,
+    pool: &Arc<Pool>,
     ledger: &Ledger,
     (segment, segment_bytes): (SegmentName, u64),
     asked: &[ShardIndex],
     left: &[ShardIndex],
 ) {
-    let view = shared.view();
+    let view = pool.view();
     let filled: Vec<ShardIndex> = asked.iter().copied().filter(|hole| !left.contains(hole)).collect();
     if !filled.is_empty() {
         let filled = ledger.entries.lock().note_repaired(segment, filled);
-        free(shared, segment, &filled);
+        free(pool, segment, &filled);
     }
     // An online position is about to get its shard.
     let is_offline = |hole: &ShardIndex| view.up_position(segment.pg, hole.0.into()).is_none();
     let wanted: Vec<ShardIndex> = left.iter().copied().filter(is_offline).collect();
-    let Some(stripe) = shared.stripe(segment_bytes).ok().filter(|_| !wanted.is_empty()) else { return };
+    let Some(stripe) = pool.stripe(segment_bytes).ok().filter(|_| !wanted.is_empty()) else { return };
     let known = ledger.entries.lock().get(segment).cloned();
     // All segments need the same device then, so one refusal applies to all. There may be a week's worth of them.
     let refused =
@@ -329,7 +327,7 @@ pub(crate) async fn after_repair(
         .as_ref()
         .and_then(|entry| entry.tried)
         .max(refused)
-        .is_some_and(|at| shared.env.now().since(at) < TRY_AGAIN_AFTER)
+        .is_some_and(|at| pool.env.now().since(at) < TRY_AGAIN_AFTER)
     {
         return;
     }
@@ -338,20 +336,20 @@ pub(crate) async fn after_repair(
     let layout = Layout { pg: segment.pg, holes: left.to_vec(), stand_ins };
     let shard_bytes = stripe.shard_bytes();
     let mut placing =
-        Placing { shared, segment, shard_bytes, layout, is_essential: false, wanted, refused: BTreeMap::new() };
+        Placing { pool, segment, shard_bytes, layout, is_essential: false, wanted, refused: BTreeMap::new() };
     if placing.plan(|_| true).is_empty() {
         return;
     }
-    placing.layout.stand_ins = lookup::find(shared, segment).await.stand_ins;
+    placing.layout.stand_ins = lookup::find(pool, segment).await.stand_ins;
     // They are never taken back, so a host that has not heard from the leader must not fill the devices with them.
-    let is_known = view.map.stand_ins == StandIns::Required || shared.full.waiver.lock().is_some();
-    let space = match are_waived(shared, &view) {
+    let is_known = view.map.stand_ins == StandIns::Required || pool.full.waiver.lock().is_some();
+    let space = match are_waived(pool, &view) {
         true => Space::Waived,
         false if is_known => Space::Free,
         false => Space::Half,
     };
     if !placing.next_targets(space).await.is_empty()
-        && let Ok((shards, _memory)) = holes::compute_missing(shared, segment, &stripe, left, &placing.wanted).await
+        && let Ok((shards, _memory)) = holes::compute_missing(pool, segment, &stripe, left, &placing.wanted).await
     {
         let shards = placing.wanted.iter().copied().zip(shards).collect();
         placing.write(&shards, space).await;
@@ -362,47 +360,14 @@ pub(crate) async fn after_repair(
         layout: placing.layout,
         bytes: segment_bytes,
         is_unprotected,
-        tried: lacks_any.then(|| shared.env.now()),
+        tried: lacks_any.then(|| pool.env.now()),
     };
     let mut entries = ledger.entries.lock();
-    entries.witness_refused = (is_unprotected && view.relies_on_witness).then(|| shared.env.now());
+    entries.witness_refused = (is_unprotected && view.relies_on_witness).then(|| pool.env.now());
     // Otherwise it was deleted meanwhile. Reconcile finds what was written after that.
     if !was_known || entries.get(segment).is_some() {
         entries.replace(segment, entry);
     }
-}
-
-/// See `SegmentStore::redundancy`.
-pub(crate) fn survives(shared: &Shared, ledger: &Ledger, segment: SegmentName) -> usize {
-    let known = ledger.entries.lock().get(segment).map(|entry| entry.layout.clone());
-    let layout = known.unwrap_or(Layout { pg: segment.pg, holes: Vec::new(), stand_ins: BTreeSet::new() });
-    layout.survives(&shared.view(), shared.scheme()).unwrap_or(0)
-}
-
-/// See `HomeStore::stand_in_bytes`. `width` is that of a group.
-pub(crate) fn bytes(ledger: &Ledger, width: impl Fn(PgId) -> usize) -> u64 {
-    let share = |(layout, bytes): (&Layout, u64)| {
-        bytes * layout.stand_ins.len() as u64 / width(layout.pg).saturating_sub(layout.holes.len()).max(1) as u64
-    };
-    ledger.entries.lock().sizes().map(share).sum()
-}
-
-/// Whether a volume has any stand-in that it knows of.
-pub(crate) fn are_known(ledger: &Ledger) -> bool {
-    ledger.entries.lock().layouts().any(|layout| !layout.stand_ins.is_empty())
-}
-
-/// Takes over what reconcile has found.
-pub(crate) fn note_found(
-    ledger: &Ledger,
-    (segment, bytes): (SegmentName, u64),
-    holes: Vec<ShardIndex>,
-    stand_ins: Vec<StandIn>,
-) {
-    let layout = Layout { pg: segment.pg, holes, stand_ins: stand_ins.into_iter().collect() };
-    let mut entries = ledger.entries.lock();
-    let is_unprotected = entries.get(segment).is_some_and(|entry| entry.is_unprotected);
-    entries.replace(segment, Entry { layout, bytes, is_unprotected, tried: None });
 }
 
 /// Forgets segments whose shards are being freed, and returns the names of their stand-ins.
@@ -414,27 +379,4 @@ pub(crate) fn forget(ledger: &Ledger, segments: &[SegmentName]) -> Vec<SegmentNa
         names.extend(holes.map(|hole| id_of(segment, hole).segment));
     }
     names
-}
-
-/// Sums up a ledger. `pool_of` gives the pool of any of its segments.
-pub(crate) fn protection(ledger: &Ledger, pool_of: impl Fn(PgId) -> Arc<Shared>) -> Protection {
-    let entries = ledger.entries.lock();
-    let survives = |layout: &Layout| {
-        let pool = pool_of(layout.pg);
-        layout.survives(&pool.view(), pool.scheme())
-    };
-    Protection {
-        survives: entries.layouts().map(survives).min().flatten(),
-        unprotected: entries.unprotected(),
-        is_waiting: entries.is_waiting,
-    }
-}
-
-/// See `HomeStore::single_copy_bytes`.
-pub(crate) fn single_copy_bytes(ledger: &Ledger, pool_of: impl Fn(PgId) -> Arc<Shared>) -> u64 {
-    let is_exposed = |layout: &Layout| {
-        let pool = pool_of(layout.pg);
-        layout.survives(&pool.view(), pool.scheme()) == Some(0)
-    };
-    ledger.entries.lock().sizes().filter(|(layout, _)| is_exposed(layout)).map(|(_, bytes)| bytes).sum()
 }
