@@ -9,7 +9,7 @@ use super::format::{
     Child, INNER_COLUMNS, InnerRow, LBA, LEAF_COLUMNS, LeafRow, NUMBER, Page, PageRef, Size, Tree, ZEROES,
 };
 use super::overlay::{Item, Overlay};
-use super::pages::{Pages, Roots};
+use super::pages::Pages;
 use super::writer::Writer;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -143,7 +143,6 @@ pub(super) struct Budget<'a> {
 /// What a merge has done so far.
 pub(super) struct Merger<'a, 'b> {
     pub pages: &'a Pages,
-    pub roots: &'a Roots,
     pub writer: &'a mut Writer<'b>,
     pub overlay: Overlay,
     pub counts: Counts,
@@ -156,7 +155,6 @@ pub(super) struct Merger<'a, 'b> {
     read_bytes: u64,
     /// By how many entries the run has grown that the overlay is laid over.
     added_entries: i64,
-    page_bytes_max: usize,
     items: u32,
     written_bytes: u64,
     freed_bytes: u64,
@@ -165,24 +163,15 @@ pub(super) struct Merger<'a, 'b> {
 }
 
 impl<'a, 'b> Merger<'a, 'b> {
-    pub fn new(
-        pages: &'a Pages,
-        roots: &'a Roots,
-        writer: &'a mut Writer<'b>,
-        overlay: Overlay,
-        victims: BTreeSet<u64>,
-        page_bytes_max: usize,
-    ) -> Self {
+    pub fn new(writer: &'a mut Writer<'b>, overlay: Overlay, victims: BTreeSet<u64>) -> Self {
         let (counts, freed) = Default::default();
         Self {
-            pages,
-            roots,
+            pages: writer.pages,
             writer,
             overlay,
             counts,
             freed,
             victims,
-            page_bytes_max,
             items: 0,
             budget: None,
             read_bytes: 0,
@@ -244,7 +233,7 @@ impl<'a, 'b> Merger<'a, 'b> {
     /// Writes the overlay as a tree of its own. With `zeroes` zeroed ranges are kept: they hide what lies below.
     pub async fn write_run(&mut self, zeroes: bool) -> Result<Option<Tree>, IndexError> {
         self.writer.is_run = zeroes;
-        let mut leaves = Packer::new(self.page_bytes_max);
+        let mut leaves = Packer::new(self.writer.page_bytes_max);
         let mut levels: Vec<Packer<INNER_COLUMNS>> = Vec::new();
         let mut entries = 0;
         while let Some(item) = self.overlay.peek(u64::MAX).await? {
@@ -278,7 +267,7 @@ impl<'a, 'b> Merger<'a, 'b> {
     ) -> Result<(), IndexError> {
         loop {
             if levels.len() == level {
-                levels.push(Packer::new(self.page_bytes_max));
+                levels.push(Packer::new(self.writer.page_bytes_max));
             }
             let Some(full) = levels[level].push(child.row()) else { return Ok(()) };
             child = self.write(level as u8 + 1, &full, false).await?;
@@ -345,8 +334,8 @@ impl<'a, 'b> Merger<'a, 'b> {
 
     async fn merge_tree(&mut self, base: &Tree) -> Result<Option<Tree>, IndexError> {
         let (mut children, mut level) = if base.level == 0 {
-            let mut packer = Packer::new(self.page_bytes_max);
-            let page = self.pages.tree_page(&self.roots.segments, &base.page, 0).await?;
+            let mut packer = Packer::new(self.writer.page_bytes_max);
+            let page = self.pages.tree_page(&base.page, 0).await?;
             let mut rows = Vec::new();
             if !self.merge_leaf(&page, u64::MAX, &mut rows, &mut packer).await? && !self.is_victim(&base.page) {
                 return Ok(Some(*base));
@@ -365,7 +354,7 @@ impl<'a, 'b> Merger<'a, 'b> {
         self.free(&base.page);
         while children.len() > 1 {
             level += 1;
-            let mut packer = Packer::new(self.page_bytes_max);
+            let mut packer = Packer::new(self.writer.page_bytes_max);
             packer.hot = self.is_hot(&base.page);
             self.pack(level, &rows_of(&children), &mut packer).await?;
             self.flush(level, &mut packer).await?;
@@ -389,7 +378,7 @@ impl<'a, 'b> Merger<'a, 'b> {
         end: u64,
     ) -> BoxFuture<'_, Result<(Vec<Child>, bool), IndexError>> {
         Box::pin(async move {
-            let page = self.pages.tree_page(&self.roots.segments, &node.page, level).await?;
+            let page = self.pages.tree_page(&node.page, level).await?;
             match level {
                 1 => self.merge_above_leaves(&page, end).await,
                 _ => self.merge_above_inner(&page, level, end).await,
@@ -398,7 +387,7 @@ impl<'a, 'b> Merger<'a, 'b> {
     }
 
     async fn merge_above_leaves(&mut self, page: &Arc<Page>, end: u64) -> Result<(Vec<Child>, bool), IndexError> {
-        let mut packer = Packer::new(self.page_bytes_max);
+        let mut packer = Packer::new(self.writer.page_bytes_max);
         let mut rows = Vec::new();
         let mut any = false;
         let mut ahead = ReadAhead::default();
@@ -411,7 +400,7 @@ impl<'a, 'b> Merger<'a, 'b> {
                 packer.out.push(child);
                 continue;
             }
-            let leaf = ahead.leaf(self.pages, self.roots, page, row).await?;
+            let leaf = ahead.leaf(self.pages, page, row).await?;
             self.read_bytes += child.page.footprint();
             rows.clear();
             let changed = self.merge_leaf(&leaf, child_end, &mut rows, &mut packer).await?;
@@ -436,7 +425,7 @@ impl<'a, 'b> Merger<'a, 'b> {
         level: u8,
         end: u64,
     ) -> Result<(Vec<Child>, bool), IndexError> {
-        let mut packer = Packer::new(self.page_bytes_max);
+        let mut packer = Packer::new(self.writer.page_bytes_max);
         let mut any = false;
         for row in 0..page.rows() {
             let (child, child_end) = (page.child(row), page.end_of(row, end));
@@ -588,7 +577,7 @@ struct ReadAhead {
 }
 
 impl ReadAhead {
-    async fn leaf(&mut self, pages: &Pages, roots: &Roots, parent: &Page, row: usize) -> Result<Arc<Page>, IndexError> {
+    async fn leaf(&mut self, pages: &Pages, parent: &Page, row: usize) -> Result<Arc<Page>, IndexError> {
         if row != self.next {
             self.leaves.clear();
             self.streak = 0;
@@ -599,7 +588,7 @@ impl ReadAhead {
             let count = if self.streak > 2 { LEAVES_AHEAD.min(2 * self.streak) } else { 1 };
             let rows = row..parent.rows().min(row + count);
             let children: Vec<PageRef> = rows.map(|row| parent.child(row).page).collect();
-            self.leaves.extend(pages.tree_pages(&roots.segments, &children, 0).await?);
+            self.leaves.extend(pages.tree_pages(&children, 0).await?);
         }
         Ok(self.leaves.pop_front().expect("the wanted leaf was read"))
     }

@@ -6,10 +6,9 @@
 use super::entry::{Found, IndexError, LBA_MAX};
 use super::format::{LBA, PageRef, Tree, ZEROES};
 use super::lookup::Runs;
-use super::pages::{Held, Pages, Roots, Stop};
+use super::pages::{Held, Pages, Stop};
 use super::{Index, checkpoint};
 use std::ops::Range;
-use std::sync::Arc;
 use xsan_env::yield_now;
 use xsan_types::BlockRange;
 
@@ -39,7 +38,7 @@ impl Index {
         range: BlockRange,
         runs_max: usize,
     ) -> Result<Vec<ChangedRun>, IndexError> {
-        let (now, then) = (Side::of(self), Side::of(before));
+        let (now, then) = (self.pages(), before.pages());
         // What does not differ is a hole in these runs.
         let mut differences = Runs::new(range.start.0, runs_max);
         let (mut at, end) = (range.start.0, range.end().0);
@@ -92,7 +91,7 @@ impl Index {
 }
 
 /// The first blocks that may differ, among those that the same leaves cover as the start of `range`; and where those end.
-async fn candidates(now: &Side, then: &Side, range: Range<u64>) -> Result<(Option<Range<u64>>, u64), IndexError> {
+async fn candidates(now: &Pages, then: &Pages, range: Range<u64>) -> Result<(Option<Range<u64>>, u64), IndexError> {
     let ((leaves, until), (leaves_before, until_before)) =
         (now.leaves(range.start).await?, then.leaves(range.start).await?);
     let until = until.min(until_before).min(range.end);
@@ -125,17 +124,7 @@ fn version_of(found: &Found) -> Option<xsan_types::Version> {
     }
 }
 
-/// One of the two.
-struct Side {
-    pages: Pages,
-    roots: Arc<Roots>,
-}
-
-impl Side {
-    fn of(index: &Index) -> Self {
-        Self { pages: index.pages(), roots: Arc::clone(&index.state().roots) }
-    }
-
+impl Pages {
     /// Repeats a search until its pages are in memory. Leaves before `end` are read ahead.
     async fn search<T>(&self, end: u64, search: impl Fn(&Held) -> Result<T, Stop>) -> Result<T, IndexError> {
         let mut held = Held::new();
@@ -144,7 +133,7 @@ impl Side {
                 Ok(found) => return Ok(found),
                 Err(stop) => stop,
             };
-            self.pages.fetch(&self.roots, stop, end, &mut held).await?;
+            self.fetch(stop, end, &mut held).await?;
         }
     }
 
@@ -157,7 +146,7 @@ impl Side {
                 until = until.min(tree.first);
                 continue;
             }
-            let leaf = self.search(LBA_MAX, |held| self.pages.descend(tree, lba, held)).await?;
+            let leaf = self.search(LBA_MAX, |held| self.descend(tree, lba, held)).await?;
             until = until.min(leaf.end).min(tree.end);
             leaves.push(Leaf { tree: *tree, page: leaf.child.page });
         }
@@ -166,7 +155,7 @@ impl Side {
 
     /// The blocks from the first to the last entry of a leaf in `range`, which that leaf covers; at most [`BLOCKS_AT_ONCE`].
     async fn entries(&self, tree: &Tree, range: Range<u64>) -> Result<Option<Range<u64>>, IndexError> {
-        let (page, _) = self.search(range.end, |held| self.pages.leaf(tree, range.start, held)).await?;
+        let (page, _) = self.search(range.end, |held| self.leaf(tree, range.start, held)).await?;
         let end_of = |row| page.value(LBA, row).saturating_add(page.value(ZEROES, row).max(1));
         let first = (page.last_at_most(range.start).unwrap_or(0)..page.rows()).find(|&row| end_of(row) > range.start);
         let start = first.map(|row| page.value(LBA, row).max(range.start)).filter(|&start| start < range.end);
@@ -179,7 +168,7 @@ impl Side {
     async fn blocks(&self, start: u64, end: u64) -> Result<Vec<Found>, IndexError> {
         let range = BlockRange::between(start, end);
         let mut found = vec![Found::Hole; range.count as usize];
-        checkpoint::lookup_trees(&self.pages, &self.roots, &[(start, end)], range, &mut found).await?;
+        checkpoint::lookup_trees(self, &[(start, end)], range, &mut found).await?;
         Ok(found)
     }
 }

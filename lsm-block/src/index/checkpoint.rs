@@ -151,20 +151,20 @@ impl Index {
             true => self.plan(&roots, &frozen, upkeep, self.is_hurried.load(Ordering::Relaxed)),
             false => Plan { victims: damage.segments(), step: Some(Step::Compact), ..Plan::least(&frozen, &roots) },
         };
-        let pages = self.pages();
+        let pages = self.pages_of(Arc::clone(&roots));
         let mut recorded = || self.record(names());
-        let mut writer = Writer::new(&pages.store, &pages.cache, &mut recorded);
-        let mut new = self.write_delta(&pages, &roots, Arc::clone(&frozen), &plan, &mut writer).await?;
-        self.do_step(&pages, &roots, &plan, &damage, &mut new, &mut writer).await?;
+        let mut writer = Writer::new(&pages, self.policy.page_bytes_max, &mut recorded);
+        let mut new = self.write_delta(Arc::clone(&frozen), &plan, &mut writer).await?;
+        self.do_step(&plan, &damage, &mut new, &mut writer).await?;
         let (trees, draining): (Vec<Tree>, Vec<bool>) =
             new.trees.iter().map(|&(tree, is_draining)| (tree, is_draining || plan.drains_all)).unzip();
         let blocks: u64 = trees.iter().map(|tree| tree.blocks).sum();
-        let moved = live_pages::read_moved(&pages, &roots, &plan.victims, &damage.segments()).await?;
+        let moved = live_pages::read_moved(&pages, &plan.victims, &damage.segments()).await?;
         // A segment that is alive and counted as dead would be lost.
         let list = match self.next_list(border, &new.counts, &moved) {
             Ok(list) if list.lines.tally.entries == blocks => list,
             _ => {
-                self.recount(&pages, &roots).await?;
+                self.recount(&pages).await?;
                 self.next_list(border, &new.counts, &moved)?
             }
         };
@@ -176,7 +176,7 @@ impl Index {
         let zeroed_blocks =
             if plan.drains_all { 0 } else { roots.zeroed_blocks.saturating_add(frozen.zeroed_blocks()) };
         let next = Next { border, horizon, trees, zeroed_blocks, draining, list, alive: None, freed };
-        let (built, at) = self.finish_build(&roots, next, writer).await?;
+        let (built, at) = self.finish_build(next, writer).await?;
         let stored = |roots: &Roots| roots.segments.values().map(|one| one.bytes).fold(0, u64::saturating_add);
         if plan.step.is_some() || !frozen.is_empty() {
             self.state().is_compaction_futile =
@@ -205,10 +205,10 @@ impl Index {
     /// Writes the live list and the root.
     pub(super) async fn finish_build(
         &self,
-        roots: &Roots,
         next: Next,
         mut writer: Writer<'_>,
     ) -> Result<(Built, CheckpointRef), IndexError> {
+        let roots = &*writer.pages.roots;
         let Next { border, horizon, trees, zeroed_blocks, draining, list, alive, mut freed } = next;
         let PlannedList { lines: list, pages, origins } = list;
         for page in &pages.freed {
@@ -281,23 +281,21 @@ impl Index {
 
     async fn write_delta(
         &self,
-        pages: &Pages,
-        roots: &Arc<Roots>,
         frozen: Arc<Delta>,
         plan: &Plan,
         writer: &mut Writer<'_>,
     ) -> Result<NewTrees, IndexError> {
+        let (pages, roots) = (writer.pages, &*writer.pages.roots);
         let trees = &roots.root.trees;
         let erased = !trees.is_empty() && trees.iter().all(|tree| frozen.zeroes_cover(tree.first, tree.end));
-        let stale = self.stale_copies(pages, roots, &frozen, erased).await?;
+        let stale = self.stale_copies(pages, &frozen, erased).await?;
 
-        let page_bytes_max = self.policy.page_bytes_max;
         let cursor = DeltaCursor::new(frozen, &stale).await;
         if erased || trees.is_empty() {
             // Nothing below is left: no page of it need be read.
             let unfetched = if roots.at.is_none() { self.unfetched_bounds() } else { 0..0 };
             let overlay = Overlay::new(cursor, Vec::new()).over_unfetched(unfetched);
-            let mut merger = Merger::new(pages, roots, writer, overlay, BTreeSet::new(), page_bytes_max);
+            let mut merger = Merger::new(writer, overlay, BTreeSet::new());
             let tree = merger.write_run(false).await?;
             let freed = if erased { self.all_tree_bytes(roots) } else { BTreeMap::new() };
             let mut counts = merger.counts.finish();
@@ -308,9 +306,8 @@ impl Index {
             return Ok(NewTrees { trees, untouched: 0, counts, freed });
         }
         let runs = &trees[..plan.runs];
-        let cursors = runs.iter().map(|tree| TreeCursor::new(pages.clone(), Arc::clone(roots), tree)).collect();
-        let mut merger =
-            Merger::new(pages, roots, writer, Overlay::new(cursor, cursors), plan.victims.clone(), page_bytes_max);
+        let cursors = runs.iter().map(|tree| TreeCursor::new(pages, tree, 0)).collect();
+        let mut merger = Merger::new(writer, Overlay::new(cursor, cursors), plan.victims.clone());
         let (tree, replaced) = if plan.into_base {
             (merger.merge_base(&trees[trees.len() - 1]).await?, trees.len())
         } else {
@@ -325,18 +322,16 @@ impl Index {
     /// A step leaves the tree of the delta alone, because its pages cannot be read before they are sealed.
     async fn do_step(
         &self,
-        pages: &Pages,
-        roots: &Arc<Roots>,
         plan: &Plan,
         damage: &Damage,
         new: &mut NewTrees,
         writer: &mut Writer<'_>,
     ) -> Result<(), IndexError> {
-        let (first, page_bytes_max) = (new.trees.len() - new.untouched, self.policy.page_bytes_max);
+        let first = new.trees.len() - new.untouched;
         match plan.step.filter(|_| new.untouched > 0) {
             None => {}
             Some(Step::Compact) => {
-                let mut rewriter = Rewriter::new(pages, roots, writer, damage, page_bytes_max, &mut new.freed);
+                let mut rewriter = Rewriter::new(writer, damage, &mut new.freed);
                 rewriter.choose(&plan.victims).await;
                 for (tree, _) in &mut new.trees[first..] {
                     *tree = rewriter.tree(tree).await?;
@@ -345,8 +340,8 @@ impl Index {
             Some(Step::Merge(position)) => {
                 let at = first + position - plan.runs;
                 let ((run, _), (older, is_draining)) = (new.trees[at], new.trees[at + 1]);
-                let overlay = Overlay::of_tree(pages, roots, &run);
-                let mut merger = Merger::new(pages, roots, writer, overlay, BTreeSet::new(), page_bytes_max);
+                let overlay = Overlay::of_tree(writer.pages, &run);
+                let mut merger = Merger::new(writer, overlay, BTreeSet::new());
                 merger.budget = Some(Budget { bytes: self.policy.step_bytes, is_hurried: &self.is_hurried });
                 let merged = match at + 2 == new.trees.len() {
                     true => merger.merge_base(&older).await?,
@@ -360,7 +355,7 @@ impl Index {
                 let Merger { counts, freed, .. } = merger;
                 counts.finish().into_iter().for_each(|(number, by)| *new.counts.entry(number).or_default() += by);
                 freed.into_iter().for_each(|(number, bytes)| *new.freed.entry(number).or_default() += bytes);
-                let mut rewriter = Rewriter::new(pages, roots, writer, damage, page_bytes_max, &mut new.freed);
+                let mut rewriter = Rewriter::new(writer, damage, &mut new.freed);
                 let rest = rewriter.without_prefix(&run, reached, entries).await?;
                 let pair = [rest.map(|rest| (rest, true)), merged.map(|merged| (merged, is_draining))];
                 new.trees.splice(at..at + 2, pair.into_iter().flatten());
@@ -373,19 +368,18 @@ impl Index {
     async fn stale_copies(
         &self,
         pages: &Pages,
-        roots: &Arc<Roots>,
         frozen: &Arc<Delta>,
         erased: bool,
     ) -> Result<BTreeSet<u64>, IndexError> {
-        let mut stale = BTreeSet::new();
-        if frozen.oldest_data.is_none_or(|oldest| oldest > roots.horizon()) {
+        let (mut stale, horizon) = (BTreeSet::new(), pages.roots.horizon());
+        if frozen.oldest_data.is_none_or(|oldest| oldest > horizon) {
             return Ok(stale);
         }
         for (done, lba) in Sorted::of(frozen.blocks()).await.enumerate() {
             if done % ITEMS_PER_YIELD == ITEMS_PER_YIELD - 1 {
                 yield_now().await;
             }
-            let Some((copied, _)) = frozen.get(lba).filter(|(version, _)| *version <= roots.horizon()) else {
+            let Some((copied, _)) = frozen.get(lba).filter(|(version, _)| *version <= horizon) else {
                 continue;
             };
             if erased {
@@ -394,7 +388,7 @@ impl Index {
             }
             let mut found = [Found::Hole];
             let range = BlockRange { start: Lba(lba), count: 1 };
-            match lookup_trees(pages, roots, &[(lba, lba + 1)], range, &mut found).await {
+            match lookup_trees(pages, &[(lba, lba + 1)], range, &mut found).await {
                 // The copy is dropped. The lost entry keeps the source listed.
                 Err(IndexError::Lost { .. }) => {}
                 looked_up => _ = looked_up?,
@@ -446,11 +440,11 @@ impl Index {
     }
 
     /// Counts what the installed trees refer to anew, because the list is wrong.
-    async fn recount(&self, pages: &Pages, roots: &Arc<Roots>) -> Result<(), IndexError> {
+    async fn recount(&self, pages: &Pages) -> Result<(), IndexError> {
         tracing::error!(volume = %self.volume, "the count of live blocks was wrong; recounting");
         let mut counts = Counts::default();
-        for tree in &roots.root.trees {
-            let mut cursor = TreeCursor::new(pages.clone(), Arc::clone(roots), tree);
+        for tree in &pages.roots.root.trees {
+            let mut cursor = TreeCursor::new(pages, tree, 0);
             while let Some(item) = cursor.next().await? {
                 if item.data {
                     counts.enter(item.place.number);
@@ -465,15 +459,14 @@ impl Index {
 /// Answers blocks from the trees alone. Returns how often it had to read.
 pub(super) async fn lookup_trees(
     pages: &Pages,
-    roots: &Arc<Roots>,
     open: &[(u64, u64)],
     range: BlockRange,
     out: &mut [Found],
 ) -> Result<u64, IndexError> {
     let (mut held, mut reads) = (Held::new(), 0);
-    let mut sweep = lookup::Sweep::new(pages, roots, open);
+    let mut sweep = lookup::Sweep::new(pages, open);
     while let Err(stop) = sweep.fill(range.start.0, out, &held) {
-        pages.fetch(roots, stop, sweep.end().min(LBA_MAX), &mut held).await?;
+        pages.fetch(stop, sweep.end().min(LBA_MAX), &mut held).await?;
         reads += 1;
     }
     Ok(reads)

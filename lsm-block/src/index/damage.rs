@@ -8,7 +8,6 @@ use super::pages::{Held, Pages, Roots, Stop, read_root};
 use super::{Index, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Arc;
 use xsan_types::{BlockRange, ErrorKind};
 
 /// Lost index segments in which the installed checkpoint has pages.
@@ -79,21 +78,21 @@ impl Index {
     /// Reads from the store the pages whose blocks begin in `range`, with block 0 also the root and the live list, and notes what
     /// is lost. A pass over the whole volume reads each page once. The caller keeps segments from being deleted meanwhile.
     pub(crate) async fn verify(&self, range: BlockRange) -> Result<(), IndexError> {
-        let (pages, roots) = (self.pages(), Arc::clone(&self.state().roots));
+        let pages = self.pages();
         let (start, end) = (range.start.0, range.end().0);
-        if let (0, Some(root)) = (start, roots.at) {
+        if let (0, Some(root)) = (start, pages.roots.at) {
             self.note_read(read_root(&*self.store, root).await, true)?;
-            for (page, kind) in roots.root.list_pages() {
-                self.note_read(pages.read(&roots.segments, &page, kind, 0).await, true)?;
+            for (page, kind) in pages.roots.root.list_pages() {
+                self.note_read(pages.read(&page, kind, 0).await, true)?;
             }
         }
-        let trees = roots.root.trees.iter().filter(|tree| start == 0 || (start < tree.end && tree.first < end));
+        let trees = pages.roots.root.trees.iter().filter(|tree| start == 0 || (start < tree.end && tree.first < end));
         // Each with its level, and the first block that a look-up would ask it for.
         let mut stack: Vec<(PageRef, u8, u64)> = trees.map(|tree| (tree.page, tree.level, 0)).collect();
         while let Some((at, level, first)) = stack.pop() {
             let cached = pages.cached(&at, &Held::new()).filter(|page| page.level() == level);
             let page = if first >= start || (level > 0 && cached.is_none()) {
-                let read = pages.read(&roots.segments, &at, PageKind::of_tree(level), level).await;
+                let read = pages.read(&at, PageKind::of_tree(level), level).await;
                 self.note_read(read, cached.is_some())?.or(cached)
             } else {
                 cached
@@ -133,10 +132,10 @@ impl Index {
         }
         loop {
             let mut rest = InDelta::default();
-            let roots = self.ask_deltas(range, out, &mut rest);
-            let gaps = fill_with_gaps(&self.pages(), &roots, &rest.open, range.start.0, out).await?;
+            let pages = self.pages_of(self.ask_deltas(range, out, &mut rest));
+            let gaps = fill_with_gaps(&pages, &rest.open, range.start.0, out).await?;
             // The pages of a replaced checkpoint may have been deleted meanwhile.
-            if Arc::ptr_eq(&roots, &self.state().roots) {
+            if self.is_installed(&pages) {
                 lookup::settle_copies(range.start.0, &rest.copies, out);
                 return Ok(gaps);
             }
@@ -146,12 +145,11 @@ impl Index {
 
 async fn fill_with_gaps(
     pages: &Pages,
-    roots: &Roots,
     open: &[(u64, u64)],
     start: u64,
     out: &mut [Found],
 ) -> Result<Vec<Range<u64>>, IndexError> {
-    let (mut sweep, mut held) = (Sweep::new(pages, roots, open).without_summaries(), Held::new());
+    let (mut sweep, mut held) = (Sweep::new(pages, open).without_summaries(), Held::new());
     let (mut gone, mut gaps) = (BTreeSet::new(), Vec::<Range<u64>>::new());
     while let Err(stop) = sweep.fill(start, out, &held) {
         let missing = match stop {
@@ -161,7 +159,7 @@ async fn fill_with_gaps(
         let (PageRef { number, offset, .. }, end) = (missing.child.page, missing.end);
         if !gone.contains(&(number, offset)) {
             // Without read-ahead: a lost neighbour must not fail this page.
-            match pages.fetch(roots, Stop::Missing(missing), 0, &mut held).await {
+            match pages.fetch(Stop::Missing(missing), 0, &mut held).await {
                 Ok(()) => continue,
                 Err(error) if error.kind() == ErrorKind::Corrupt => drop(gone.insert((number, offset))),
                 Err(error) => return Err(error),

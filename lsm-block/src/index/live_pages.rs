@@ -3,7 +3,7 @@
 use super::entry::{IndexError, PageError};
 use super::format::{CorrectionPage, LIVE_COLUMNS, LIVE_NUMBER, LivePage, LiveRow, Page, PageKind, live_row_is_sound};
 use super::live_plan::{ListPlan, Moved, Part, paginate};
-use super::pages::{Pages, Roots};
+use super::pages::Pages;
 use super::writer::Writer;
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
@@ -18,18 +18,18 @@ fn in_order<F: Future>(reads: Vec<F>) -> impl Stream<Item = F::Output> {
     futures::stream::iter(reads).buffered(PAGES_AHEAD)
 }
 
-async fn read_correction(pages: &Pages, roots: &Roots, at: &CorrectionPage) -> Result<Arc<Page>, IndexError> {
-    let page = pages.read(&roots.segments, &at.page, PageKind::Correction, 0).await?;
+async fn read_correction(pages: &Pages, at: &CorrectionPage) -> Result<Arc<Page>, IndexError> {
+    let page = pages.read(&at.page, PageKind::Correction, 0).await?;
     let is_sound = (page.value(0, 0), page.value(0, page.rows() - 1)) == (at.first, at.last);
     if is_sound { Ok(page) } else { Err(at.page.error(PageError::Content)) }
 }
 
 /// The corrected lines of a root from number `from` on, in order.
-pub(super) async fn read(pages: &Pages, roots: &Roots, from: u64) -> Result<Vec<LiveRow>, IndexError> {
-    let root = &roots.root;
-    let reads = root.live[root.page_of(from)..].iter().map(|live| async move {
-        pages.read(&roots.segments, &live.page, PageKind::Live, 0).await.map(|page| (live, page))
-    });
+pub(super) async fn read(pages: &Pages, from: u64) -> Result<Vec<LiveRow>, IndexError> {
+    let root = &pages.roots.root;
+    let reads = root.live[root.page_of(from)..]
+        .iter()
+        .map(|live| async move { pages.read(&live.page, PageKind::Live, 0).await.map(|page| (live, page)) });
     let (mut reads, mut rows) = (in_order(reads.collect()), Vec::<LiveRow>::new());
     while let Some((live, page)) = reads.try_next().await? {
         let follows = rows.last().is_none_or(|last| last[LIVE_NUMBER] < live.first);
@@ -40,7 +40,7 @@ pub(super) async fn read(pages: &Pages, roots: &Roots, from: u64) -> Result<Vec<
     }
 
     let wanted = root.corrections.iter().filter(|one| one.last >= from);
-    let reads = wanted.map(|one| async move { read_correction(pages, roots, one).await.map(|page| (one, page)) });
+    let reads = wanted.map(|one| async move { read_correction(pages, one).await.map(|page| (one, page)) });
     let (mut reads, mut is_kept) = (in_order(reads.collect()), vec![true; rows.len()]);
     let numbers: Vec<u64> = rows.iter().map(|row| row[LIVE_NUMBER]).collect();
     while let Some((correction, page)) = reads.try_next().await? {
@@ -67,13 +67,12 @@ pub(super) async fn read(pages: &Pages, roots: &Roots, from: u64) -> Result<Vec<
 /// Finds out which lines the correction pages in `victims` concern. No checkpoint depends on reading a `damaged` one.
 pub(super) async fn read_moved(
     pages: &Pages,
-    roots: &Roots,
     victims: &BTreeSet<u64>,
     damaged: &BTreeSet<u64>,
 ) -> Result<Moved, IndexError> {
-    let moved = roots.root.corrections.iter().filter(|one| victims.contains(&one.page.number));
+    let moved = pages.roots.root.corrections.iter().filter(|one| victims.contains(&one.page.number));
     let reads = moved.map(|one| async move {
-        match read_correction(pages, roots, one).await {
+        match read_correction(pages, one).await {
             Ok(page) => Ok((*one, Some((0..page.rows()).map(|row| page.value(0, row)).collect()))),
             Err(IndexError::Lost { .. } | IndexError::Page { .. }) => Ok((*one, None)),
             Err(_) if damaged.contains(&one.page.number) => Ok((*one, None)),

@@ -6,7 +6,7 @@
 use super::delta::Delta;
 use super::entry::{Found, Place, StatusRun};
 use super::format::{CRC, NUMBER, POSITION, Page, UNFETCHED, ZEROES};
-use super::pages::{Held, Pages, Roots, Stop, first_row};
+use super::pages::{Held, Pages, Stop, first_row};
 use super::unfetched::RANGES_MAX;
 use std::ops::Range;
 use std::sync::Arc;
@@ -133,7 +133,6 @@ fn place(page: &Page, row: usize) -> Place {
 /// A sweep over ranges of blocks through the trees of a root.
 pub(super) struct Sweep<'a> {
     pages: &'a Pages,
-    roots: &'a Roots,
     /// (tree, start, end), the next one on top.
     stack: Vec<(usize, u64, u64)>,
     /// So many trees are asked through the summaries of their leaves.
@@ -151,9 +150,9 @@ struct Stretch {
 }
 
 impl<'a> Sweep<'a> {
-    pub fn new(pages: &'a Pages, roots: &'a Roots, ranges: &[(u64, u64)]) -> Self {
+    pub fn new(pages: &'a Pages, ranges: &[(u64, u64)]) -> Self {
         let stack = ranges.iter().rev().map(|&(start, end)| (0, start, end)).collect();
-        Self { pages, roots, stack, summarized: roots.root.trees.len().saturating_sub(1) }
+        Self { pages, stack, summarized: pages.roots.root.trees.len().saturating_sub(1) }
     }
 
     /// It needs every leaf that a new owner would need.
@@ -164,7 +163,7 @@ impl<'a> Sweep<'a> {
     /// The next stretch that some tree knows, in order of blocks; everything between stretches is a hole.
     fn next(&mut self, held: &Held) -> Result<Option<Stretch>, Stop> {
         while let Some((index, start, end)) = self.stack.pop() {
-            let Some(tree) = self.roots.root.trees.get(index) else { continue };
+            let Some(tree) = self.pages.roots.root.trees.get(index) else { continue };
             if end <= tree.first || start >= tree.end {
                 self.stack.push((index + 1, start, end));
                 continue;

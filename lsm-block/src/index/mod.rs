@@ -191,17 +191,17 @@ impl Index {
     /// The index of a volume that never had a checkpoint: all holes.
     pub fn new(volume: VolumeId, store: Arc<dyn SegmentStore>, cache: Arc<PageCache>) -> Self {
         let origins = Origins::new(volume, &[]);
-        Self::of(volume, Pages { origins, store, cache }, Roots::default(), &[])
+        Self::of(volume, Pages { origins, store, cache, roots: Arc::default() }, &[])
     }
 
     /// The index of a checkpoint whose live list has these `rows`.
-    fn of(volume: VolumeId, Pages { origins, store, cache }: Pages, roots: Roots, rows: &[LiveRow]) -> Self {
+    fn of(volume: VolumeId, Pages { origins, store, cache, roots }: Pages, rows: &[LiveRow]) -> Self {
         let state = Mutex::new(State {
             active: Delta::new(roots.horizon()),
             unfetched: roots.root.unfetched.clone(),
             scanned: Scanned::new(&roots),
             segments: Segments::load(origins.clone(), &roots.root, rows),
-            roots: Arc::new(roots),
+            roots,
             ..State::default()
         });
         let (policy, counting, scanning, is_hurried) = Default::default();
@@ -241,13 +241,13 @@ impl Index {
         has_live_list: bool,
     ) -> Result<Self, IndexError> {
         let SegmentName { number, volume: writer, .. } = root.segment;
-        let (mut pages, roots) = open_root(&store, &cache, root).await?;
-        let rows = if has_live_list { live_pages::read(&pages, &roots, 0).await? } else { Vec::new() };
+        let mut pages = open_root(&store, &cache, root).await?;
+        let rows = if has_live_list { live_pages::read(&pages, 0).await? } else { Vec::new() };
         if writer != volume {
             let last = rows.last().map_or(0, |row| row[0]).max(number);
             pages.origins = pages.origins.of_clone(volume, last);
         }
-        let index = Self::of(volume, pages, roots, &rows);
+        let index = Self::of(volume, pages, &rows);
         drop(rows);
         if writer != volume {
             index.state().segments.drop_dead();
@@ -257,21 +257,27 @@ impl Index {
     }
 
     /// The trees of any checkpoint of the volume, without its live list.
-    async fn open_root(&self, root: CheckpointRef) -> Result<(Pages, Arc<Roots>), IndexError> {
-        let installed = Arc::clone(&self.state().roots);
-        if installed.at == Some(root) {
-            return Ok((self.pages(), installed));
-        }
-        let (pages, roots) = open_root(&self.store, &self.cache, root).await?;
-        Ok((pages, Arc::new(roots)))
+    async fn open_root(&self, root: CheckpointRef) -> Result<Pages, IndexError> {
+        let installed = self.pages();
+        if installed.roots.at == Some(root) { Ok(installed) } else { open_root(&self.store, &self.cache, root).await }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("index lock")
     }
 
+    /// Those of the installed checkpoint.
     fn pages(&self) -> Pages {
-        Pages { origins: self.origins.clone(), store: Arc::clone(&self.store), cache: Arc::clone(&self.cache) }
+        let roots = Arc::clone(&self.state().roots);
+        self.pages_of(roots)
+    }
+
+    fn pages_of(&self, roots: Arc<Roots>) -> Pages {
+        Pages { origins: self.origins.clone(), store: Arc::clone(&self.store), cache: Arc::clone(&self.cache), roots }
+    }
+
+    fn is_installed(&self, pages: &Pages) -> bool {
+        Arc::ptr_eq(&pages.roots, &self.state().roots)
     }
 
     /// Enters changes. The newest version of a block wins, whatever the order; of equal versions the later place.
@@ -308,9 +314,7 @@ impl Index {
         if rest.open.is_empty() {
             return true;
         }
-        let pages = self.pages();
-        let mut sweep = Sweep::new(&pages, &roots, &rest.open);
-        let done = sweep.fill(range.start.0, out, &HeldPages::new()).is_ok();
+        let done = Sweep::new(&self.pages_of(roots), &rest.open).fill(range.start.0, out, &HeldPages::new()).is_ok();
         lookup::settle_copies(range.start.0, &rest.copies, out);
         done
     }
@@ -326,13 +330,14 @@ impl Index {
             if rest.open.is_empty() {
                 return Ok(());
             }
-            match checkpoint::lookup_trees(&self.pages(), &roots, &rest.open, range, out).await {
+            let pages = self.pages_of(roots);
+            match checkpoint::lookup_trees(&pages, &rest.open, range, out).await {
                 Ok(_) => {
                     lookup::settle_copies(range.start.0, &rest.copies, out);
                     return Ok(());
                 }
                 // A page of a replaced checkpoint was deleted under this look-up: the new one has the answer.
-                Err(_) if !Arc::ptr_eq(&roots, &self.state().roots) => {}
+                Err(_) if !self.is_installed(&pages) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -345,29 +350,29 @@ impl Index {
     /// A page cannot be read.
     pub async fn status(&self, range: BlockRange, runs_max: usize) -> Result<Vec<StatusRun>, IndexError> {
         loop {
-            let roots = Arc::clone(&self.state().roots);
+            let pages = self.pages();
             match self.status_once(range, runs_max).await {
                 // See `lookup`.
-                Err(_) if !Arc::ptr_eq(&roots, &self.state().roots) => {}
+                Err(_) if !self.is_installed(&pages) => {}
                 result => return result,
             }
         }
     }
 
     async fn status_once(&self, range: BlockRange, runs_max: usize) -> Result<Vec<StatusRun>, IndexError> {
-        let pages = self.pages();
         let mut runs = Runs::new(range.start.0, runs_max);
         let (mut at, end) = (range.start.0, range.end().0);
         while at < end && !runs.is_full() {
             let (pieces, reached, roots) = self.status_pieces(at, end);
             at = reached;
+            let pages = self.pages_of(roots);
             for piece in pieces {
                 match piece {
                     Piece::Known { start, end, hole } => runs.add(start, end, hole),
                     Piece::InTrees { start, end } => {
-                        let (mut sweep, mut held) = (Sweep::new(&pages, &roots, &[(start, end)]), HeldPages::new());
+                        let (mut sweep, mut held) = (Sweep::new(&pages, &[(start, end)]), HeldPages::new());
                         while let Err(stop) = sweep.runs(&mut runs, &held) {
-                            pages.fetch(&roots, stop, sweep.end(), &mut held).await?;
+                            pages.fetch(stop, sweep.end(), &mut held).await?;
                         }
                     }
                 }
@@ -686,7 +691,7 @@ async fn open_root(
     store: &Arc<dyn SegmentStore>,
     cache: &Arc<PageCache>,
     root: CheckpointRef,
-) -> Result<(Pages, Roots), IndexError> {
+) -> Result<Pages, IndexError> {
     let SegmentName { number, volume, .. } = root.segment;
     let wrong = |error| IndexError::Page { number, offset: root.root_offset, error };
     let bytes = pages::read_root(&**store, root).await?;
@@ -695,8 +700,8 @@ async fn open_root(
     if parsed.border != root.border {
         return Err(wrong(PageError::Misplaced));
     }
-    let origins = Origins::new(volume, &parsed.origins);
-    Ok((Pages { origins, store: Arc::clone(store), cache: Arc::clone(cache) }, Roots::new(Some(root), parsed)))
+    let (origins, roots) = (Origins::new(volume, &parsed.origins), Arc::new(Roots::new(Some(root), parsed)));
+    Ok(Pages { origins, store: Arc::clone(store), cache: Arc::clone(cache), roots })
 }
 
 #[cfg(test)]

@@ -102,12 +102,12 @@ impl Index {
             return Ok(0);
         }
         let mut reads = 0;
-        let (pages, roots) = self.open_root(checkpoint).await?;
+        let pages = self.open_root(checkpoint).await?;
         let address = |at: usize| blocks[at].0.0;
         for (done, run) in wanted.chunk_by(|a, b| address(*b) - address(*a) <= 1).enumerate() {
             let (start, end) = (address(run[0]), address(run[run.len() - 1]) + 1);
             let mut found = vec![Found::Hole; (end - start) as usize];
-            reads += lookup_trees(&pages, &roots, &[(start, end)], BlockRange::between(start, end), &mut found).await?;
+            reads += lookup_trees(&pages, &[(start, end)], BlockRange::between(start, end), &mut found).await?;
             for &at in run {
                 let entry = found[(address(at) - start) as usize];
                 let (number, position) = (blocks[at].1.number, blocks[at].1.position);

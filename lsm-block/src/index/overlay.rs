@@ -7,7 +7,7 @@ use super::entry::{IndexError, Place};
 use super::format::{
     CRC, GENERATION, LBA, LeafRow, NUMBER, POSITION, Page, PageRef, SEQUENCE, Tree, UNFETCHED, ZEROES,
 };
-use super::pages::{Pages, Roots};
+use super::pages::Pages;
 use super::sorted::Sorted;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -108,7 +108,6 @@ impl DeltaCursor {
 /// Walks over a tree in order, and names every page it has left behind.
 pub(super) struct TreeCursor {
     pages: Pages,
-    roots: Arc<Roots>,
     /// Inner pages from the root down, with the next row of each.
     path: Vec<(Arc<Page>, usize)>,
     leaves: VecDeque<Arc<Page>>,
@@ -120,14 +119,10 @@ pub(super) struct TreeCursor {
 }
 
 impl TreeCursor {
-    pub fn new(pages: Pages, roots: Arc<Roots>, tree: &Tree) -> Self {
-        let start = Some((tree.page, tree.level));
-        Self { pages, roots, path: Vec::new(), leaves: VecDeque::new(), row: 0, start, from: 0, visited: Vec::new() }
-    }
-
-    /// For [`Self::next_leaf`]: it begins at or shortly before a block.
-    pub fn beginning_at(pages: &Pages, roots: &Arc<Roots>, tree: &Tree, from: u64) -> Self {
-        Self { from, ..Self::new(pages.clone(), Arc::clone(roots), tree) }
+    /// It begins at or shortly before block `from`.
+    pub fn new(pages: &Pages, tree: &Tree, from: u64) -> Self {
+        let (pages, start) = (pages.clone(), Some((tree.page, tree.level)));
+        Self { pages, path: Vec::new(), leaves: VecDeque::new(), row: 0, start, from, visited: Vec::new() }
     }
 
     /// For a caller that reads rows itself, instead of [`Self::next`].
@@ -173,7 +168,7 @@ impl TreeCursor {
     }
 
     async fn enter(&mut self, pages: &[PageRef], level: u8) -> Result<(), IndexError> {
-        let read = self.pages.tree_pages(&self.roots.segments, pages, level).await?;
+        let read = self.pages.tree_pages(pages, level).await?;
         self.visited.extend_from_slice(pages);
         match level {
             0 => self.leaves.extend(read),
@@ -240,8 +235,8 @@ impl Overlay {
     }
 
     /// The entries of one tree.
-    pub fn of_tree(pages: &Pages, roots: &Arc<Roots>, tree: &Tree) -> Self {
-        Self::of(std::iter::once(Source::Tree(TreeCursor::new(pages.clone(), Arc::clone(roots), tree))))
+    pub fn of_tree(pages: &Pages, tree: &Tree) -> Self {
+        Self::of(std::iter::once(Source::Tree(TreeCursor::new(pages, tree, 0))))
     }
 
     fn of(sources: impl Iterator<Item = Source>) -> Self {

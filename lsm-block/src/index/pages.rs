@@ -72,12 +72,13 @@ pub(super) enum Stop {
 /// A leaf if it is needed, and the first block behind what it covers.
 type MaybeLeaf = (Option<Arc<Page>>, u64);
 
-/// Reads the pages of one index.
+/// Reads the pages of one checkpoint.
 #[derive(Clone)]
 pub(super) struct Pages {
     pub origins: Origins,
     pub store: Arc<dyn SegmentStore>,
     pub cache: Arc<PageCache>,
+    pub roots: Arc<Roots>,
 }
 
 /// Pages a reader holds on to, so that it gets on even when the cache drops them at once.
@@ -123,14 +124,8 @@ impl Pages {
     }
 
     /// A page from the store, verified.
-    pub async fn read(
-        &self,
-        segments: &BTreeMap<u64, IndexSegment>,
-        page: &PageRef,
-        kind: PageKind,
-        level: u8,
-    ) -> Result<Arc<Page>, IndexError> {
-        let segment = segments.get(&page.number).ok_or(IndexError::Unlisted { number: page.number })?;
+    pub async fn read(&self, page: &PageRef, kind: PageKind, level: u8) -> Result<Arc<Page>, IndexError> {
+        let segment = self.roots.segments.get(&page.number).ok_or(IndexError::Unlisted { number: page.number })?;
         let offset = u64::from(page.offset) * PAGE_ALIGN;
         if offset.checked_add(page.bytes.into()).is_none_or(|end| end > segment.bytes) {
             return Err(page.error(PageError::Length));
@@ -142,40 +137,25 @@ impl Pages {
     }
 
     /// A page of a tree, by way of the cache; what is read does not enter it.
-    pub async fn tree_page(
-        &self,
-        segments: &BTreeMap<u64, IndexSegment>,
-        page: &PageRef,
-        level: u8,
-    ) -> Result<Arc<Page>, IndexError> {
+    pub async fn tree_page(&self, page: &PageRef, level: u8) -> Result<Arc<Page>, IndexError> {
         if let Some(found) = self.cached(page, &Vec::new()) {
             return checked(found, page, level);
         }
-        self.read(segments, page, PageKind::of_tree(level), level).await
+        self.read(page, PageKind::of_tree(level), level).await
     }
 
     /// As [`Pages::tree_page`] for several pages. Those that are stored side by side take one read.
-    pub async fn tree_pages(
-        &self,
-        segments: &BTreeMap<u64, IndexSegment>,
-        pages: &[PageRef],
-        level: u8,
-    ) -> Result<Vec<Arc<Page>>, IndexError> {
+    pub async fn tree_pages(&self, pages: &[PageRef], level: u8) -> Result<Vec<Arc<Page>>, IndexError> {
         let is_next = |a: &PageRef, b: &PageRef| a.number == b.number && a.offset.checked_add(1) == Some(b.offset);
-        let read = |span| self.span(segments, span, level);
+        let read = |span| self.span(span, level);
         let reads: Vec<_> = pages.chunk_by(is_next).map(read).collect();
         Ok(try_join_all(reads).await?.concat())
     }
 
-    async fn span(
-        &self,
-        segments: &BTreeMap<u64, IndexSegment>,
-        span: &[PageRef],
-        level: u8,
-    ) -> Result<Vec<Arc<Page>>, IndexError> {
+    async fn span(&self, span: &[PageRef], level: u8) -> Result<Vec<Arc<Page>>, IndexError> {
         let absent = span.iter().filter(|page| !self.cache.contains(&self.key(page))).count();
         let offset = u64::from(span[0].offset) * PAGE_ALIGN;
-        if let Some(segment) = segments.get(&span[0].number).filter(|_| absent > 1)
+        if let Some(segment) = self.roots.segments.get(&span[0].number).filter(|_| absent > 1)
             && let Some(bytes) = self.read_unverified(segment, offset..offset + span.len() as u64 * PAGE_ALIGN).await
         {
             let parse = |(at, page): (usize, &PageRef)| {
@@ -190,7 +170,7 @@ impl Pages {
             }
         }
         // These reads repair what is damaged.
-        let reads: Vec<_> = span.iter().map(|page| self.tree_page(segments, page, level)).collect();
+        let reads: Vec<_> = span.iter().map(|page| self.tree_page(page, level)).collect();
         try_join_all(reads).await
     }
 
@@ -202,7 +182,7 @@ impl Pages {
     }
 
     /// Reads the page at which a search has stopped, and the leaves behind it that lie before `end`. A failure is passed on.
-    pub async fn fetch(&self, roots: &Roots, stop: Stop, end: u64, held: &mut Held) -> Result<(), IndexError> {
+    pub async fn fetch(&self, stop: Stop, end: u64, held: &mut Held) -> Result<(), IndexError> {
         let missing = match stop {
             Stop::Missing(missing) => missing,
             Stop::Failed(error) => return Err(error),
@@ -214,7 +194,7 @@ impl Pages {
             wanted.extend(absent.take(READ_AHEAD - 1));
         }
         let kind = PageKind::of_tree(missing.level);
-        let reads = wanted.iter().map(|child| self.read(&roots.segments, &child.page, kind, missing.level));
+        let reads = wanted.iter().map(|child| self.read(&child.page, kind, missing.level));
         let pages = try_join_all(reads).await?;
         if held.len() > 4 * READ_AHEAD {
             held.clear();

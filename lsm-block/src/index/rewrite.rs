@@ -6,7 +6,7 @@ use super::damage::Damage;
 use super::entry::IndexError;
 use super::format::{Child, InnerRow, LeafRow, Location, PAGE_ALIGN, Page, PageRef, ROOT_MAGIC, Size, Tree};
 use super::overlay::Item;
-use super::pages::{Held, Pages, Roots};
+use super::pages::{Held, Pages};
 use super::writer::Writer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +20,6 @@ const POINTER_BYTES: u64 = 24;
 
 pub(super) struct Rewriter<'a, 'b> {
     pages: &'a Pages,
-    roots: &'a Roots,
     writer: &'a mut Writer<'b>,
     damage: &'a Damage,
     victims: BTreeSet<u64>,
@@ -28,7 +27,6 @@ pub(super) struct Rewriter<'a, 'b> {
     keys: Option<BTreeSet<u64>>,
     /// Segments that an earlier checkpoint has handled, and that still fail. One failed read each is enough.
     unreadable: BTreeSet<u64>,
-    page_bytes_max: usize,
     /// Bytes of replaced pages, by segment.
     freed: &'a mut BTreeMap<u64, u64>,
     /// Of the tree that is being rewritten.
@@ -36,23 +34,17 @@ pub(super) struct Rewriter<'a, 'b> {
 }
 
 impl<'a, 'b> Rewriter<'a, 'b> {
-    pub fn new(
-        pages: &'a Pages,
-        roots: &'a Roots,
-        writer: &'a mut Writer<'b>,
-        damage: &'a Damage,
-        page_bytes_max: usize,
-        freed: &'a mut BTreeMap<u64, u64>,
-    ) -> Self {
+    pub fn new(writer: &'a mut Writer<'b>, damage: &'a Damage, freed: &'a mut BTreeMap<u64, u64>) -> Self {
         let (victims, keys, unreadable) = Default::default();
-        Self { pages, roots, writer, damage, victims, keys, unreadable, page_bytes_max, freed, tree_bytes: 0 }
+        Self { pages: writer.pages, writer, damage, victims, keys, unreadable, freed, tree_bytes: 0 }
     }
 
     /// Chooses the segments that [`Self::tree`] empties. It reads them if that is less than all inner pages.
     pub async fn choose(&mut self, victims: &BTreeSet<u64>) {
         self.victims.clone_from(victims);
-        let bytes: u64 = victims.iter().filter_map(|number| self.roots.segments.get(number)).map(|one| one.bytes).sum();
-        if self.damage.is_empty() && bytes < self.roots.tree_bytes() / self.page_bytes_max as u64 * POINTER_BYTES {
+        let roots = &self.pages.roots;
+        let bytes: u64 = victims.iter().filter_map(|number| roots.segments.get(number)).map(|one| one.bytes).sum();
+        if self.damage.is_empty() && bytes < roots.tree_bytes() / self.writer.page_bytes_max as u64 * POINTER_BYTES {
             self.keys = self.read_keys().await;
         }
     }
@@ -60,7 +52,7 @@ impl<'a, 'b> Rewriter<'a, 'b> {
     async fn read_keys(&mut self) -> Option<BTreeSet<u64>> {
         let mut keys = BTreeSet::new();
         for number in &self.victims {
-            let (segment, mut bytes) = (self.roots.segments.get(number)?, Vec::new());
+            let (segment, mut bytes) = (self.pages.roots.segments.get(number)?, Vec::new());
             for from in (0..segment.bytes).step_by(READ_BYTES as usize) {
                 bytes.extend_from_slice(
                     &self.pages.read_unverified(segment, from..segment.bytes.min(from + READ_BYTES)).await?,
@@ -124,7 +116,7 @@ impl<'a, 'b> Rewriter<'a, 'b> {
             if level == 0 && from == u64::MAX {
                 return Ok(Vec::new());
             }
-            let page = self.pages.tree_page(&self.roots.segments, &child.page, level).await?;
+            let page = self.pages.tree_page(&child.page, level).await?;
             if level == 0 {
                 let items = (0..page.rows()).map(|row| Item::from_row(&page.row(row))).filter(|item| item.end > from);
                 let rows: Vec<LeafRow> = items.map(|item| Item { start: item.start.max(from), ..item }.row()).collect();
@@ -171,12 +163,12 @@ impl<'a, 'b> Rewriter<'a, 'b> {
     /// Beside lost segments, `None` also while a host is offline: a page that is not in memory loses nothing by staying where it is.
     async fn read(&mut self, at: &PageRef, level: u8) -> Result<Option<Arc<Page>>, IndexError> {
         if self.damage.is_empty() {
-            return self.pages.tree_page(&self.roots.segments, at, level).await.map(Some);
+            return self.pages.tree_page(at, level).await.map(Some);
         }
         if self.unreadable.contains(&at.number) && self.pages.cached(at, &Held::new()).is_none() {
             return Ok(None);
         }
-        let page = self.pages.tree_page(&self.roots.segments, at, level).await.ok();
+        let page = self.pages.tree_page(at, level).await.ok();
         if page.is_none() && self.victims.contains(&at.number) && !self.damage.is_pending(at.number) {
             self.unreadable.insert(at.number);
         }
@@ -190,7 +182,7 @@ impl<'a, 'b> Rewriter<'a, 'b> {
 
     /// Changed rows may need wider columns, so those of one page may fill several.
     async fn write_rows<const N: usize>(&mut self, level: u8, rows: &[[u64; N]]) -> Result<Vec<Child>, IndexError> {
-        let fit = |count: usize| rows.chunks(count).all(|rows| Size::of(rows).bytes() <= self.page_bytes_max);
+        let fit = |count: usize| rows.chunks(count).all(|rows| Size::of(rows).bytes() <= self.writer.page_bytes_max);
         let mut count = rows.len().max(1);
         while count > 2 && !fit(count) {
             count = count.div_ceil(2);

@@ -38,10 +38,10 @@ impl Index {
             alive: Some(alive_pages(past.all_tree_bytes(&past_roots), &roots)),
             freed: BTreeMap::new(),
         };
-        let pages = self.pages();
+        let pages = self.pages_of(roots);
         let mut recorded = || self.record(names());
-        let writer = Writer::new(&pages.store, &pages.cache, &mut recorded);
-        let (built, at) = self.finish_build(&roots, next, writer).await?;
+        let writer = Writer::new(&pages, self.policy.page_bytes_max, &mut recorded);
+        let (built, at) = self.finish_build(next, writer).await?;
         let mut state = self.state();
         state.forget_scans();
         state.usage.ledger.outdate();

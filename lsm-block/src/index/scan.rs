@@ -203,14 +203,14 @@ impl Index {
         let (mut tally, mut from, mut pinned) = (self.state().begin_scan(target), 0, None);
         while from < LBA_MAX {
             let Some(_guard) = protect() else { return Ok(()) };
-            let (pages, roots) = match (target, pinned.take()) {
-                (ScanTarget::Installed, _) => (self.pages(), Arc::clone(&self.state().roots)),
+            let pages = match (target, pinned.take()) {
+                (ScanTarget::Installed, _) => self.pages(),
                 (ScanTarget::Pin(pin), _) if !self.state().pins.all().contains(&pin) => return Ok(()),
                 (ScanTarget::Pin(_), Some(opened)) => opened,
                 (ScanTarget::Pin(pin), None) => self.open_root(pin).await?,
             };
-            from = tally.add_slice(&pages, &roots, from, self.policy.step_bytes / STEP_BYTES_PER_ENTRY).await?;
-            pinned = Some((pages, roots));
+            from = tally.add_slice(&pages, from, self.policy.step_bytes / STEP_BYTES_PER_ENTRY).await?;
+            pinned = Some(pages);
             yield_now().await;
         }
         self.state().end_scan(target, tally);

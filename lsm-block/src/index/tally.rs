@@ -7,7 +7,7 @@ use super::entry::{IndexError, LBA_MAX};
 use super::format::{LBA, NUMBER, POSITION, Page, ZEROES};
 use super::hash::FixedState;
 use super::overlay::TreeCursor;
-use super::pages::{Pages, Roots};
+use super::pages::Pages;
 use hashbrown::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -80,16 +80,10 @@ impl Tally {
     }
 
     /// Adds about so many `entries` from a block on, and returns the block where the next slice begins.
-    pub async fn add_slice(
-        &mut self,
-        pages: &Pages,
-        roots: &Arc<Roots>,
-        mut from: u64,
-        entries: u64,
-    ) -> Result<u64, IndexError> {
+    pub async fn add_slice(&mut self, pages: &Pages, mut from: u64, entries: u64) -> Result<u64, IndexError> {
         let mut trees = Vec::new();
-        for tree in roots.root.trees.iter().filter(|tree| from < tree.end) {
-            let mut cursor = TreeCursor::beginning_at(pages, roots, tree, from);
+        for tree in pages.roots.root.trees.iter().filter(|tree| from < tree.end) {
+            let mut cursor = TreeCursor::new(pages, tree, from);
             trees.push(Rows { leaf: cursor.next_leaf().await?, cursor, row: 0 });
         }
         let mut passed = 0;

@@ -5,7 +5,6 @@ use super::lookup::Sweep;
 use super::pages::Held;
 use super::{Index, Piece};
 use std::ops::Range;
-use std::sync::Arc;
 use xsan_types::Version;
 
 /// About the most ranges of one answer.
@@ -37,17 +36,17 @@ impl Index {
 
     pub(crate) async fn unfetched(&self, blocks: Range<u64>) -> Result<Unfetched, IndexError> {
         loop {
-            let roots = Arc::clone(&self.state().roots);
+            let pages = self.pages();
             match self.unfetched_once(blocks.clone()).await {
                 // See `lookup`.
-                Err(_) if !Arc::ptr_eq(&roots, &self.state().roots) => {}
-                ranges => return Ok(Unfetched { ranges: ranges?, horizon: roots.horizon() }),
+                Err(_) if !self.is_installed(&pages) => {}
+                ranges => return Ok(Unfetched { ranges: ranges?, horizon: pages.roots.horizon() }),
             }
         }
     }
 
     async fn unfetched_once(&self, blocks: Range<u64>) -> Result<Vec<Range<u64>>, IndexError> {
-        let (pages, bounds, mut ranges) = (self.pages(), self.unfetched_bounds(), Vec::new());
+        let (bounds, mut ranges) = (self.unfetched_bounds(), Vec::new());
         let (mut at, end) = (blocks.start.max(bounds.start), blocks.end.min(bounds.end));
         while at < end && ranges.len() < RANGES_MAX {
             let (pieces, reached, roots) = self.status_pieces(at, end);
@@ -56,9 +55,10 @@ impl Index {
                 Piece::InTrees { start, end } => Some((start, end)),
                 Piece::Known { .. } => None,
             });
-            let (mut sweep, mut held) = (Sweep::new(&pages, &roots, &open.collect::<Vec<_>>()), Held::new());
+            let pages = self.pages_of(roots);
+            let (mut sweep, mut held) = (Sweep::new(&pages, &open.collect::<Vec<_>>()), Held::new());
             while let Err(stop) = sweep.unfetched(&mut ranges, &held) {
-                pages.fetch(&roots, stop, sweep.end(), &mut held).await?;
+                pages.fetch(stop, sweep.end(), &mut held).await?;
             }
             xsan_env::yield_now().await;
         }

@@ -223,10 +223,10 @@ impl Index {
     }
 
     async fn read_counts(&self, pin: CheckpointRef, from: u64) -> Result<Counted, IndexError> {
-        let (pages, roots) = self.open_root(pin).await?;
-        let rows = live_pages::read(&pages, &roots, from).await?;
+        let pages = self.open_root(pin).await?;
+        let rows = live_pages::read(&pages, from).await?;
         let live = rows.iter().map(|&[number, _, _, _, _, _, _, live, ..]| (number, live));
-        Ok(Counted { from, scanned: Scanned::new(&roots), live: live.filter(|(_, live)| *live > 0).collect() })
+        Ok(Counted { from, scanned: Scanned::new(&pages.roots), live: live.filter(|(_, live)| *live > 0).collect() })
     }
 
     /// A survey has found so many needed blocks in a logical segment. After a rollback, that can be more than any one pin needs.

@@ -1,9 +1,10 @@
 //! Writes pages into index segments and seals those as they fill.
 
-use super::cache::{PageCache, PageKey};
+use super::cache::PageKey;
 use super::entry::IndexError;
 use super::format::{Child, IndexSegment, Location, PAGE_ALIGN, Page, PageKind, PageRef, ZEROES, encode};
-use crate::store::{Holes, SegmentStore, StoreResult};
+use super::pages::Pages;
+use crate::store::{Holes, StoreResult};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use xsan_env::{Buf, BufMut};
@@ -29,8 +30,10 @@ impl Open {
 
 /// The index segments of one checkpoint.
 pub(super) struct Writer<'a> {
-    store: &'a Arc<dyn SegmentStore>,
-    cache: &'a PageCache,
+    /// Those of the checkpoint that the new one replaces.
+    pub pages: &'a Pages,
+    /// The largest page of a tree.
+    pub page_bytes_max: usize,
     names: &'a mut (dyn FnMut() -> SegmentName + Send),
     open: Option<Open>,
     /// Sealed at this moment; one at a time, while the next one fills.
@@ -43,13 +46,9 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(
-        store: &'a Arc<dyn SegmentStore>,
-        cache: &'a PageCache,
-        names: &'a mut (dyn FnMut() -> SegmentName + Send),
-    ) -> Self {
+    pub fn new(pages: &'a Pages, page_bytes_max: usize, names: &'a mut (dyn FnMut() -> SegmentName + Send)) -> Self {
         let (open, sealing, segments, replaced) = Default::default();
-        Self { store, cache, names, open, sealing, segments, is_run: false, replaced }
+        Self { pages, page_bytes_max, names, open, sealing, segments, is_run: false, replaced }
     }
 
     /// Where the next `length` bytes will lie.
@@ -119,10 +118,10 @@ impl<'a> Writer<'a> {
         let parsed = Page::parse(&bytes, kind, level, at).map_err(|error| page.error(error))?;
         let key = PageKey { at, crc: page.crc };
         if self.is_run && kind == PageKind::Leaf {
-            self.cache.insert_summary(key, &parsed);
+            self.pages.cache.insert_summary(key, &parsed);
         }
         if parsed.is_tree() {
-            self.cache.insert(key, Arc::new(parsed), hot);
+            self.pages.cache.insert(key, Arc::new(parsed), hot);
         }
         Ok(page)
     }
@@ -148,7 +147,7 @@ impl<'a> Writer<'a> {
             piece.truncate(open.used);
             body.push(piece.freeze());
         }
-        self.sealing = Some((open.name.number, self.store.seal(open.name, body)));
+        self.sealing = Some((open.name.number, self.pages.store.seal(open.name, body)));
         Ok(())
     }
 

@@ -418,7 +418,7 @@ impl World {
     fn check_trees(&self, stored: &Index) {
         let (roots, mut alive) = (Arc::clone(&stored.state().roots), BTreeMap::<u64, u64>::new());
         for tree in &roots.root.trees {
-            let mut cursor = overlay::TreeCursor::new(stored.pages(), Arc::clone(&roots), tree);
+            let mut cursor = overlay::TreeCursor::new(&stored.pages_of(Arc::clone(&roots)), tree, 0);
             let items: Vec<_> = std::iter::from_fn(|| now(cursor.next()).expect("a page")).collect();
             assert!(
                 items.is_sorted_by(|a, b| a.end <= b.start)
