@@ -56,10 +56,8 @@ impl Pool {
             Box::pin(async move {
                 let _permit = link.load.listings.acquire().await;
                 let page = link.node.list_shards(device, volume, after, LIST_MAX).await?;
-                Ok(page
-                    .into_iter()
-                    .map(|ShardInfo { shard, bytes, open, .. }| HeldShard { shard, bytes, open })
-                    .collect())
+                let held = |ShardInfo { shard, bytes, open, .. }| HeldShard { shard, bytes, open };
+                Ok(page.into_iter().map(held).collect())
             })
         })
     }

@@ -398,9 +398,9 @@ fn read_one(reading: Reading, piece: Piece, bytes: usize, length: usize, check: 
         let buf = match attempt(&reading, &unit, first).await {
             Attempt::Good(buf) => buf,
             other => {
+                count_degraded(&reading, std::slice::from_ref(&other));
                 // Boxed: what hardly ever runs must not make every read's future large.
-                let slow = Box::pin(async { complete(&reading, &unit, count_degraded(&reading, other), &[]).await });
-                slow.await?
+                Box::pin(complete(&reading, &unit, other, &[])).await?
             }
         };
         reading.pool.stats.read_bytes.add(length as u64);
@@ -409,11 +409,10 @@ fn read_one(reading: Reading, piece: Piece, bytes: usize, length: usize, check: 
 }
 
 /// Counts reads for which something was offline or damaged; late is counted as hedged.
-fn count_degraded(reading: &Reading, attempt: Attempt) -> Attempt {
-    if !matches!(attempt, Attempt::Good(_) | Attempt::Late(_)) {
+fn count_degraded(reading: &Reading, attempts: &[Attempt]) {
+    if attempts.iter().any(|attempt| !matches!(attempt, Attempt::Good(_) | Attempt::Late(_))) {
         reading.pool.stats.degraded_reads.inc();
     }
-    attempt
 }
 
 /// A piece of the answer: where it lies in the answer, in which unit and where in that.
@@ -494,9 +493,7 @@ async fn complete_all(reading: &Reading, units: &[Unit], attempts: Vec<Attempt>)
         _ => None,
     };
     let have: Vec<Column> = units.iter().zip(&attempts).filter_map(column).collect();
-    if attempts.iter().any(|attempt| !matches!(attempt, Attempt::Good(_) | Attempt::Late(_))) {
-        reading.pool.stats.degraded_reads.inc();
-    }
+    count_degraded(reading, &attempts);
     let completed = units.iter().zip(attempts).map(|(unit, attempt)| complete(reading, unit, attempt, &have));
     join_all(completed).await.into_iter().collect()
 }

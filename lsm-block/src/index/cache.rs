@@ -249,11 +249,6 @@ impl PageCache {
         self.shards.iter().map(|shard| shard.read().bytes()).sum()
     }
 
-    /// Of these, the bytes of everything but leaves.
-    pub fn resident_bytes(&self) -> usize {
-        self.shards.iter().map(|shard| shard.read().bytes_of(Class::Resident)).sum()
-    }
-
     /// Makes `bytes` available to others, or takes them back if negative.
     pub(crate) fn lend(&self, bytes: isize) {
         self.lent.fetch_add(bytes, Relaxed);

@@ -79,33 +79,18 @@ impl Context {
         self.push(call.map(|_| Event::Nothing));
     }
 
-    /// Runs CPU-intensive work in its own task. `fallback` is delivered if that task ends without a result.
+    /// Runs CPU-intensive work in its own task. With a `spread`, that is on another worker if the host has one, and successive values
+    /// select them in turn. `fallback` is delivered if the task ends without a result.
     pub(super) fn spawn(
         &self,
-        name: &'static str,
+        task: &'static str,
+        spread: Option<u64>,
         fallback: Event,
         work: impl Future<Output = Event> + Send + 'static,
     ) {
-        let (done, result) = oneshot::channel();
-        self.shared.env.spawn(name, work.map(|event| drop(done.send(event))));
-        self.join(name, result, fallback);
-    }
-
-    /// As [`Self::spawn`], but on another worker if the host has one. Successive values of `spread` select them in turn.
-    pub(super) fn spawn_elsewhere(
-        &self,
-        name: &'static str,
-        spread: u64,
-        fallback: Event,
-        work: impl Future<Output = Event> + Send + 'static,
-    ) {
-        let Some(other) = self.shared.env.on_other_worker(spread) else { return self.spawn(name, fallback, work) };
-        let (done, result) = oneshot::channel();
-        other.spawn(name, work.map(|event| drop(done.send(event))));
-        self.join(name, result, fallback);
-    }
-
-    fn join(&self, task: &'static str, result: oneshot::Receiver<Event>, fallback: Event) {
+        let (env, (done, result)) = (&self.shared.env, oneshot::channel());
+        let other = spread.and_then(|spread| env.on_other_worker(spread));
+        other.as_ref().unwrap_or(env).spawn(task, work.map(|event| drop(done.send(event))));
         let log = move |_: &_| tracing::error!(task, "a task ended without a result");
         self.push(result.map(move |result| result.inspect_err(log).unwrap_or(fallback)));
     }

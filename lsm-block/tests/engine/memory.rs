@@ -220,7 +220,6 @@ fn a_read_of_compressed_data_costs_two_device_reads_if_leaves_do_not_fit_the_cac
             volume.read(offset, BLOCK_BYTES).await.expect("a read");
             costs.push(rig.store.calls() - calls);
         }
-        println!("{} bytes a block are resident", cache.resident_bytes() as f64 / BLOCKS as f64);
         assert!(volume.status().counters.compressed_segments > 0);
         assert_eq!(costs[1000..].iter().max(), Some(&2));
     });

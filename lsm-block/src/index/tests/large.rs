@@ -142,7 +142,6 @@ fn two_reads_with_nine_trees(blocks: u64) {
     let costs: Vec<u64> = reads.iter().map(|&lba| large.read(&index, lba)).collect();
     let mean = costs.iter().sum::<u64>() as f64 / costs.len() as f64;
     println!("{cold} device reads in {} to warm up, then {mean} each; {cache:?}", warm_up.len());
-    println!("{} bytes resident for {} GiB", cache.resident_bytes(), blocks >> 18);
     assert_eq!(costs.iter().max(), Some(&2));
     assert!(mean > 1.8 && cache.bytes() <= cache.bytes_max(), "the leaves must not fit: {mean}, {cache:?}");
 }

@@ -266,7 +266,7 @@ impl Checkpointer {
         if upkeep == Upkeep::Later {
             self.postpone_steps(cx);
         }
-        cx.spawn("volume-checkpoint", Event::CheckpointBuilt(Err(VolumeError::Closed)), async move {
+        cx.spawn("volume-checkpoint", None, Event::CheckpointBuilt(Err(VolumeError::Closed)), async move {
             let result = shared.index.build_checkpoint(border, upkeep, &mut || shared.new_index_name()).await;
             Event::CheckpointBuilt(result.map_err(VolumeError::from))
         });

@@ -140,7 +140,7 @@ impl Cleaner {
             Step::Copied(name, copy.unwrap_or(Err(VolumeError::TimedOut)))
         };
         let failed = self.step_event()(Step::Copied(name, Err(StoreError::Internal.into())));
-        volume.cx.spawn_elsewhere("volume-cleaning", name.number, failed, work.map(self.step_event()));
+        volume.cx.spawn("volume-cleaning", Some(name.number), failed, work.map(self.step_event()));
         self.copy_next(volume);
     }
 

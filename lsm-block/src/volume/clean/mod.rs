@@ -341,7 +341,7 @@ impl Cleaner {
         if cx.shared.index.has_uncounted_pins() && !cx.shared.jobs.is_counting_pins.swap(true, Ordering::Relaxed) {
             let index = Arc::clone(&cx.shared.index);
             let counted = || Event::Clean(CleanEvent::PinsCounted);
-            cx.spawn("volume-pin-counts", counted(), async move { index.count_pins().map(|()| counted()).await });
+            cx.spawn("volume-pin-counts", None, counted(), async move { index.count_pins().map(|()| counted()).await });
         }
     }
 
@@ -350,7 +350,7 @@ impl Cleaner {
         if !self.is_adding_up && cx.shared.index.has_lagging_figures() {
             self.is_adding_up = true;
             let (index, ended) = (Arc::clone(&cx.shared.index), || Event::Clean(CleanEvent::AddedUp));
-            cx.spawn("volume-figures", ended(), async move { index.add_up().map(|()| ended()).await });
+            cx.spawn("volume-figures", None, ended(), async move { index.add_up().map(|()| ended()).await });
         }
     }
 
@@ -440,7 +440,7 @@ impl Cleaner {
     }
 
     fn spawn_step(&self, cx: &Context, work: impl Future<Output = Step> + Send + 'static) {
-        cx.spawn("volume-cleaning", self.step_event()(Step::Failed), work.map(self.step_event()));
+        cx.spawn("volume-cleaning", None, self.step_event()(Step::Failed), work.map(self.step_event()));
     }
 
     fn choose_victims(&mut self, volume: &mut Handles, pool_space: PoolSpace) {

@@ -81,7 +81,7 @@ impl Recount {
         };
         self.is_scanning = true;
         let ended = |has_failed| Event::Clean(CleanEvent::Scanned { has_failed });
-        cx.spawn_elsewhere("volume-scan", shared.id.0, ended(true), async move {
+        cx.spawn("volume-scan", Some(shared.id.0), ended(true), async move {
             let log = |error: &_| tracing::info!(volume = %shared.id, %error, "cannot scan the index; retrying later");
             ended(shared.scan(target).await.inspect_err(log).is_err())
         });

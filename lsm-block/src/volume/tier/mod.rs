@@ -129,7 +129,7 @@ impl Tiering {
             let (shared, sealed) = (Arc::clone(&cx.shared), record.sealed);
             let event = move |result| Event::Tier(TierEvent::Uploaded { number: sealed.name.number, result });
             let work = async move { event(upload(&shared, &sealed).await) };
-            return cx.spawn("volume-cooling", event(Err(VolumeError::Closed)), work);
+            return cx.spawn("volume-cooling", None, event(Err(VolumeError::Closed)), work);
         }
         // A checkpoint does not settle the segments that it seals, and an idle volume has no other reason for the next.
         if !self.uploaded.is_empty() || cx.shared.index.has_unsettled(now.saturating_sub(age.as_secs())) {

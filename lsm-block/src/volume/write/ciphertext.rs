@@ -105,7 +105,7 @@ impl Writer {
         self.next_encrypted += 1;
         let mut ciphertext = Ciphertext::new(&mut encryptor, &buffers, Lba(offset / BLOCK_BYTES), &[]);
         let ended = move |ciphertext| Event::Write(WriteEvent::Encrypted { request, ciphertext });
-        self.cx.spawn_elsewhere("encrypt", request % WORKERS, ended(None), async move {
+        self.cx.spawn("encrypt", Some(request % WORKERS), ended(None), async move {
             for piece in data.chunks(PIECE_BLOCKS * BLOCK) {
                 ciphertext.extend(&mut encryptor, &buffers, piece);
                 xsan_env::yield_now().await;

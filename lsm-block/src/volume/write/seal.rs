@@ -59,7 +59,7 @@ impl Writer {
             let memory = OpenSegment::Journal { records: segment.records.clone(), tags: self.shared.open.tags(number) };
             let seal = seal_journal(Arc::clone(&self.shared), footer, memory);
             // Sending the shards costs more than the writes did, and needs nothing of this worker.
-            self.cx.spawn_elsewhere("volume-seal", number, Event::Nothing, seal.map(move |it| seal_ended(number, it)));
+            self.cx.spawn("volume-seal", Some(number), Event::Nothing, seal.map(move |it| seal_ended(number, it)));
         }
         let ready: Vec<u64> = self.row_segments.iter().filter(|(_, s)| s.can_seal()).map(|(&n, _)| n).collect();
         for number in ready {
@@ -81,7 +81,7 @@ impl Writer {
             blocks: std::mem::take(&mut rows.acknowledged).into_iter().filter_map(BlockRef::of).collect(),
         };
         let seal = work.run(rows.failed);
-        self.cx.spawn("volume-seal", Event::Nothing, seal.map(move |written| seal_ended(number, written)));
+        self.cx.spawn("volume-seal", None, Event::Nothing, seal.map(move |written| seal_ended(number, written)));
     }
 
     fn stage_mut(&mut self, number: u64) -> Option<&mut Stage> {
