@@ -512,7 +512,14 @@ impl MemoryStore {
 
     /// Runs the effect in a task of its own, so that dropping the caller's future does not undo it.
     fn delayed<T: Send + 'static>(&self, env: Env, device: Option<DeviceId>, effect: Effect<T>) -> StoreResult<T> {
-        let incarnation = device.map(|device| self.state().device(device).incarnation);
+        let process = device.map(|device| (device, self.state().device(device).incarnation));
+        // A call is lost with the process that took it.
+        let check_process = move |state: &State| match process {
+            Some((device, incarnation)) if !state.device(device).runs(incarnation) => {
+                Err(StoreError::Unavailable { device })
+            }
+            _ => Ok(()),
+        };
         let span = u64::try_from(self.0.config.delay_max.as_nanos()).unwrap_or(u64::MAX).max(1);
         let store = self.clone();
         let (answer, answered) = oneshot::channel();
@@ -521,28 +528,15 @@ impl MemoryStore {
             world.sleep(Duration::from_nanos(world.random() % span)).await;
             let result = {
                 let mut state = store.state();
-                match device {
-                    // The process that took the call is gone, and the call with it.
-                    Some(device) if Some(state.device(device).incarnation) != incarnation => {
-                        Err(StoreError::Unavailable { device })
-                    }
-                    _ => effect(&mut state),
-                }
+                check_process(&state).and_then(|()| effect(&mut state))
             };
             world.sleep(Duration::from_nanos(world.random() % span)).await;
-            let restarted = device.is_some_and(|device| {
-                let state = store.state();
-                !state.device(device).up || Some(state.device(device).incarnation) != incarnation
-            });
-            let result = match device {
-                Some(device) if restarted => result.and(Err(StoreError::Unavailable { device })),
-                _ => result,
-            };
             let mut state = store.state();
             state.test.rounds = state.test.rounds.max(round);
+            let is_answered = check_process(&state);
             drop(state);
             // The caller may have dropped its future.
-            drop(answer.send(result));
+            drop(answer.send(result.and_then(|value| is_answered.map(|()| value))));
         });
         Box::pin(async move { answered.await.unwrap_or(Err(StoreError::Internal)) })
     }

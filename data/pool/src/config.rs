@@ -81,10 +81,4 @@ impl PoolConfig {
             loads: Arc::default(),
         }
     }
-
-    /// For a host with these limits.
-    #[must_use]
-    pub fn with_limits(self, limits: WorkLimits) -> Self {
-        Self { limits, ..self }
-    }
 }

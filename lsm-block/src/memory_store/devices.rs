@@ -124,6 +124,10 @@ impl Device {
         }
     }
 
+    pub(super) fn runs(&self, incarnation: Incarnation) -> bool {
+        self.up && self.incarnation == incarnation
+    }
+
     pub(super) fn start(&mut self, incarnation: u64) {
         self.up = true;
         self.incarnation = Incarnation(incarnation);
@@ -444,11 +448,8 @@ impl State {
 
     pub(super) fn seal(&mut self, segment: SegmentName, body: Buf) -> Result<Holes, StoreError> {
         let all: Vec<_> = shard_indexes(self.scheme.width()).collect();
-        let found = self.positions_up(segment.pg.index);
-        if found < self.scheme.k() {
-            // Less than k shards prove nothing and serve nobody: as good as not there.
-            return self.enough(found).map(|()| Holes::default());
-        }
+        // Less than k shards prove nothing and serve nobody: as good as not there.
+        self.enough(self.positions_up(segment.pg.index))?;
         self.enter(segment, body);
         self.fill(segment, &all)
     }

@@ -99,7 +99,7 @@ fn a_snapshot_of_compressed_data_is_read() {
     in_jumping_time(async |env| {
         let (rig, image) = (rig(&env), image(100));
         let pinned = filled(&rig, Rig::tuning(), &image).await.pin().await.expect("a snapshot");
-        let snapshot = Snapshot::open(rig.config(Rig::tuning()), pinned, SIZE).await.expect("it opens");
+        let snapshot = Snapshot::open(rig.config(Rig::tuning()), pinned, SIZE, true).await.expect("it opens");
         let pieces = snapshot.read(5000, 3 << 20).await.expect("a read");
         let bytes = |piece| if let Piece::Data(bytes) = piece { bytes } else { Buf::new() };
         let read: Vec<u8> = pieces.into_iter().flat_map(|piece| bytes(piece).to_vec()).collect();

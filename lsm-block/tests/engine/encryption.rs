@@ -94,7 +94,7 @@ async fn open_clone(rig: &Rig, pin: CheckpointRef) -> Arc<Volume> {
 }
 
 async fn read_snapshot(rig: &Rig, pin: CheckpointRef) -> Result<Vec<u8>, VolumeError> {
-    Snapshot::open(rig.config(Rig::tuning()), pin, SIZE).await?.read(0, SIZE).await.map(bytes_of)
+    Snapshot::open(rig.config(Rig::tuning()), pin, SIZE, true).await?.read(0, SIZE).await.map(bytes_of)
 }
 
 fn stored_secrets(rig: &Rig, volume: VolumeId) -> usize {
@@ -217,7 +217,7 @@ fn an_altered_or_plain_block_is_refused_although_its_checksums_hold_and_one_with
             body[at..].iter_mut().zip([0xf1, 0x76, 0xec, 0x05, 0x01]).for_each(|(byte, bits)| *byte ^= bits);
             rig.store.replace_body(name, &body);
             let config = VolumeConfig { cache: Arc::default(), ..rig.config(Rig::tuning()) };
-            let read = Snapshot::open(config, pin, SIZE).await.unwrap().read(0, SIZE).await;
+            let read = Snapshot::open(config, pin, SIZE, true).await.unwrap().read(0, SIZE).await;
             assert!(matches!(read, Err(VolumeError::Unauthentic { offset: found, .. }) if found == offset), "{read:?}");
         }
 
@@ -374,7 +374,7 @@ fn overlapping_reads_of_a_snapshot_succeed_after_its_data_went_to_the_cold_tier(
         // found that the segment is cold.
         for (first, second) in (0..12).flat_map(|first| (0..3).map(move |second| (first, second))) {
             let config = VolumeConfig { cache: Arc::new(PageCache::new(1 << 20)), ..rig.config(Rig::tuning()) };
-            let snapshot = Snapshot::open(config, pin, SIZE).await.expect("it opens");
+            let snapshot = Snapshot::open(config, pin, SIZE, true).await.expect("it opens");
             let mut reads = Vec::new();
             for stalled in [first, second] {
                 rig.store.plan(stalled, Fault::Stall);

@@ -143,7 +143,7 @@ fn blocks_that_a_snapshot_shares_are_rewritten_only_if_space_is_ample() {
             guest.volume.pin().await.expect("a snapshot");
         }
         assert!(third_scan(&guest).await > 180);
-        let snapshot = Snapshot::open(guest.rig.config(Rig::tuning()), pinned, SIZE).await.expect("it opens");
+        let snapshot = Snapshot::open(guest.rig.config(Rig::tuning()), pinned, SIZE, true).await.expect("it opens");
         assert!(bytes_of(snapshot.read(0, SIZE).await.expect("a read")) == pinned_image);
     });
 }

@@ -120,7 +120,7 @@ impl World {
     }
 
     async fn snapshot(&self, pin: CheckpointRef) -> Arc<Snapshot> {
-        Snapshot::open(self.rig.config(self.tuning), pin, SIZE).await.expect("a snapshot opens")
+        Snapshot::open(self.rig.config(self.tuning), pin, SIZE, true).await.expect("a snapshot opens")
     }
 
     async fn check(&self) {

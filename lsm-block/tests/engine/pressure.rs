@@ -125,7 +125,7 @@ fn a_snapshot_that_is_taken_beside_copies_keeps_its_data() {
         volume.trim(0, SIZE, false).await.expect("a trim");
         env.sleep(120 * SECOND).await;
         assert!(volume.status().counters.packed_segments > 0);
-        let snapshot = Snapshot::open(rig.config(tuning()), pinned, SIZE).await.expect("the snapshot opens");
+        let snapshot = Snapshot::open(rig.config(tuning()), pinned, SIZE, true).await.expect("the snapshot opens");
         let stamps_of = |piece: Piece| match piece {
             Piece::Data(data) => data.iter().copied().step_by(BLOCK_BYTES as usize).collect(),
             Piece::Hole(bytes) => vec![0; (bytes / BLOCK_BYTES) as usize],

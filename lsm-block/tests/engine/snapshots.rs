@@ -43,7 +43,7 @@ pub fn bytes_of(pieces: Vec<Piece>) -> Vec<u8> {
 }
 
 async fn read(rig: &Rig, pin: CheckpointRef) -> Vec<u8> {
-    let snapshot = Snapshot::open(rig.config(Rig::tuning()), pin, SIZE).await.expect("a snapshot opens");
+    let snapshot = Snapshot::open(rig.config(Rig::tuning()), pin, SIZE, true).await.expect("a snapshot opens");
     bytes_of(snapshot.read(0, SIZE).await.expect("a snapshot is read"))
 }
 

@@ -33,16 +33,12 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Opens a pinned checkpoint of a volume that had `size` bytes then.
+    /// Opens a pinned checkpoint of a volume that had `size` bytes then. One that is not readable can only be compared. It lacks the
+    /// live list, so its cost does not depend on its data.
     ///
     /// # Errors
     /// It cannot be read: it is gone, or too few nodes answer for `io_timeout`.
-    pub async fn open(config: VolumeConfig, pinned: CheckpointRef, size: u64) -> Result<Arc<Self>, VolumeError> {
-        Self::open_with(config, pinned, size, true).await
-    }
-
-    /// One that is not readable can only be compared. It lacks the live list, so its cost does not depend on its data.
-    pub async fn open_with(
+    pub async fn open(
         config: VolumeConfig,
         pinned: CheckpointRef,
         size: u64,
