@@ -168,7 +168,8 @@ impl SegmentStore for HomeStore {
     }
 
     fn rows_possible(&self) -> bool {
-        let (pool, view) = (self.at_home(), self.view());
+        let pool = self.at_home();
+        let view = pool.view();
         // A flush would wait for the rows on the slow disks.
         view.best_up == pool.scheme().width()
 && view.map.journal_class.is_none()
@@ -251,15 +252,11 @@ impl SegmentStore for HomeStore {
         manifest: Vec<SealedSegment>,
     ) -> StoreResult<NewMember> {
         let request = CreateMember { device, volume, set, manifest };
-        call_with(
-            &self.view(),
-            device,
-            |link| link.node.create_member(request),
-            move |answer| {
-                let CreatedMember { incarnation, sector, .. } = answer.map_err(|error| member_error(device, &error))?;
-                Ok(NewMember { incarnation, sector })
-            },
-        )
+        let convert = move |answer| match answer {
+            Ok(CreatedMember { incarnation, sector, .. }) => Ok(NewMember { incarnation, sector }),
+            Err(error) => Err(member_error(device, &error)),
+        };
+        call_with(&self.view(), device, |link| link.node.create_member(request), convert)
     }
 
     fn append(
@@ -343,11 +340,8 @@ impl SegmentStore for HomeStore {
         let best = of.sources.into_iter().map(|source| self.redundancy(source)).max();
         let sources_survive = best.unwrap_or_else(|| self.redundancy(segment));
         let (pool, claim) = (self.of(segment.pg), Claim::Copy { unsealed_bytes: of.unsealed_bytes, sources_survive });
-        task::run_beside(
-            &pool.env,
-            "copy",
-            seal::seal(Arc::clone(&pool), segment, body, claim, Arc::clone(&self.ledger)),
-        )
+        let seal = seal::seal(Arc::clone(&pool), segment, body, claim, Arc::clone(&self.ledger));
+        task::run_beside(&pool.env, "copy", seal)
     }
 
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
@@ -391,7 +385,8 @@ impl SegmentStore for HomeStore {
     }
 
     fn is_avoided(&self, device: DeviceId) -> bool {
-        let (pool, view) = (self.at_home(), self.view());
+        let pool = self.at_home();
+        let view = pool.view();
         let has_better = || self.set_size() <= plan::preferred_domains(&view, &pool.full.devices.lock());
         pool.is_device_full(device)
             || view.link(device).is_none_or(|link| {

@@ -1,10 +1,10 @@
-//! One pool: segments spread over devices. Implements `lsm-block`'s `SegmentStore` on top of `NodeApi`.
+//! One pool: segments spread over devices. [`HomeStore`] implements `lsm-block`'s `SegmentStore` on top of `NodeApi`.
 //!
 //! Owner: the process that runs volume owners; one [`Pool`] serves all volumes of its pool. It keeps no state that must
 //! survive: the map comes from outside ([`Pool::set_view`]), names and lengths from the volume.
 //!
 //! - [`view`]: the map, resolved for quick look-ups. - [`plan`]: which devices and which placement group. - [`members`]:
-//!   journal calls, passed on. - [`seal`] with [`encode`] and [`put`]: segment to shards to devices. - [`read`] with
+//!   calls to nodes. - [`seal`] with [`encode`] and [`put`]: segment to shards to devices. - [`read`] with
 //!   [`degraded`] and [`repair`]: one shard read when all is well, any k shards when not. - [`holes`]: missing positions
 //!   rebuilt from verified shards; [`salvage`] makes such out of damaged ones; [`helper`] has other nodes do it. - [`rows`]: large
 //!   writes straight to k+m extents (P9). - [`load`]: how quick each device answers, for hedges. - [`bucket`]: cold segments (P13). -

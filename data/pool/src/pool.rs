@@ -134,12 +134,12 @@ impl Pool {
         if !self.full.devices.lock().is_empty() {
             // While nobody writes, nobody else notices that there is space again.
             let pool = Arc::clone(self);
-            drop(self.env.spawn("room", async move { pool.look_for_space().await }));
+            drop(self.env.spawn("look for space", async move { pool.look_for_space().await }));
         }
         Ok(())
     }
 
-    /// What becomes of segments that nobody touches, and the bucket where they lie then. One that is given up is still asked.
+    /// What becomes of segments that nobody touches, and the bucket where they lie then. The bucket is still read after cooling has ended.
     pub fn set_cooling(&self, cooling: Cooling, bucket: Option<Arc<dyn Bucket>>) {
         self.cold.set(cooling, bucket);
         self.config.news.coolings.send_modify(|count| *count += 1);
@@ -215,6 +215,7 @@ impl Pool {
     pub fn stats(&self) -> PoolStats {
         self.stats.snapshot()
     }
+
     /// The map in use.
     pub(crate) fn view(&self) -> Arc<View> {
         Arc::clone(&self.view.read())
@@ -291,7 +292,7 @@ impl Pool {
         if !planned.iter().filter_map(|device| view.link(*device)).any(|link| link.is_witness()) {
             others.extend(view.links().iter().filter(|link| link.is_witness()).map(|link| link.device));
         }
-        // Full is not away: no member is missing because of it.
+        // A full device is not offline: no member is missing because of it.
         Ok(plan(&others).ok().filter(|others| others.len() == planned.len()).unwrap_or(planned))
     }
 

@@ -1,5 +1,5 @@
 //! Reads. The common one lies inside one unit: one shard read of exactly its blocks, a checksum, and the device's own
-//! buffer is the answer. Everything else (several units, late, away, damaged) is built around that.
+//! buffer is the answer. Everything else (several units, late, offline, damaged) is built around that.
 
 use crate::degraded::{self, Column, Own};
 use crate::load::InFlight;

@@ -10,7 +10,7 @@ pub(crate) fn mask_of(holes: &[ShardIndex]) -> u64 {
     holes.iter().filter(|hole| hole.0 < 64).fold(0, |mask, hole| mask | 1 << hole.0)
 }
 
-pub(super) fn holes_of(mask: u64) -> Vec<ShardIndex> {
+pub(crate) fn holes_of(mask: u64) -> Vec<ShardIndex> {
     (0..64).filter(|bit| mask >> bit & 1 == 1).map(ShardIndex).collect()
 }
 
@@ -19,12 +19,6 @@ pub(super) fn holes_of(mask: u64) -> Vec<ShardIndex> {
 pub(crate) struct GroupHoles {
     pub(crate) pg: PgId,
     pub(crate) mask: u64,
-}
-
-impl GroupHoles {
-    pub(crate) fn positions(self) -> Vec<ShardIndex> {
-        holes_of(self.mask)
-    }
 }
 
 /// What each segment misses, and the other way round.

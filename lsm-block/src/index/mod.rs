@@ -64,7 +64,7 @@ pub use format::{PAGE_MAGIC, ROOT_MAGIC};
 pub use garbage::PassLimits;
 pub(crate) use garbage::{Cleanable, LIVE_PART_MAX};
 pub(crate) use ledger::Sample;
-pub(crate) use missing::{GroupHoles, mask_of};
+pub(crate) use missing::{GroupHoles, holes_of, mask_of};
 pub(crate) use newest::{NewestChange, begins_index_segment};
 pub(crate) use packed::Packed;
 pub(crate) use packs::Forward;
@@ -448,7 +448,7 @@ impl Index {
 
     /// Positions that some listed segment misses.
     pub fn missing(&self) -> BTreeSet<(PgId, ShardIndex)> {
-        let of_group = |holes: GroupHoles| holes.positions().into_iter().map(move |index| (holes.pg, index));
+        let of_group = |holes: GroupHoles| holes_of(holes.mask).into_iter().map(move |index| (holes.pg, index));
         self.holes().into_iter().flat_map(of_group).collect()
     }
 

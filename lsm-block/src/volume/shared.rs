@@ -653,11 +653,11 @@ impl Shared {
 
     /// A write has found no space, or there is space again.
     pub(super) fn note_shortage(&self, found: Option<SpaceShortage>) {
-        *self.shortage.lock().expect("room lock") = found;
+        *self.shortage.lock().expect("shortage lock") = found;
     }
 
     fn shortage(&self) -> Option<SpaceShortage> {
-        let shortage = *self.shortage.lock().expect("room lock");
+        let shortage = *self.shortage.lock().expect("shortage lock");
         shortage.filter(|shortage| {
             *self.health.borrow() == Health::Serving
                 && self.env.now().since(shortage.at) < SHORTAGE_REPORTED_FOR

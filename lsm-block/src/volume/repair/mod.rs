@@ -11,7 +11,7 @@ mod scope;
 
 use super::context::{Context, Event};
 use super::shared::Shared;
-use crate::index::GroupHoles;
+use crate::index::{GroupHoles, holes_of};
 use crate::store::{Holes, StoreError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -161,7 +161,7 @@ impl ShardRepair {
     pub(super) fn add_new_segments(&mut self, cx: &Context) {
         for holes in cx.shared.index.holes() {
             if let Some(number) = cx.shared.index.next_segment_with(holes, self.newest) {
-                let survives = cx.shared.store.survives(holes.pg, &holes.positions());
+                let survives = cx.shared.store.survives(holes.pg, &holes_of(holes.mask));
                 self.queue.push(holes, survives, number);
             }
         }
