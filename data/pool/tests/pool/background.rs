@@ -30,7 +30,8 @@ fn reads(cluster: &Cluster) -> Vec<u64> {
 
 #[tokio::test]
 async fn a_stalled_disk_holds_up_neither_repairs_on_other_disks_nor_seals() {
-    let mut cluster = Cluster::with(Scheme::rs(2, 1).unwrap(), 3, |config| config.limits.bytes = 1 << 20);
+    // The memory suffices for the repairs that run, but not for all that wait.
+    let mut cluster = Cluster::with(Scheme::rs(2, 1).unwrap(), 3, |config| config.limits.bytes = 4 << 20);
     let elsewhere = SegmentName { pg: PgId { index: 3, ..segment(0).pg }, ..segment(0) };
     seal_without(&mut cluster, 2, (1..=20).map(segment)).await;
     seal_without(&mut cluster, 5, [elsewhere]).await;

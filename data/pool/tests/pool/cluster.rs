@@ -2,6 +2,7 @@
 
 use crate::fake::{FakeNode, Shard, Stall};
 use lsm_block::segment::band::{Band, UNIT_BLOCKS};
+use lsm_block::store::stand_ins::original;
 use lsm_block::store::{Check, Holes, SegmentRead, SegmentStore, StoreError, WantedBy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -113,6 +114,11 @@ impl Cluster {
     pub fn bring_up_all(&mut self) {
         self.update(|view| view.devices.values_mut().for_each(|device| device.up = true));
         self.nodes.iter().for_each(|node| node.state().is_down = false);
+    }
+
+    /// Leaves segments with holes without the stand-ins that their seals have written.
+    pub fn lose_stand_ins(&self) {
+        self.nodes.iter().for_each(|node| node.state().shards.retain(|shard, _| original(shard.segment).is_none()));
     }
 
     pub fn stall(&self, number: usize, stall: Stall) {

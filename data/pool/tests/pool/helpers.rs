@@ -91,6 +91,7 @@ async fn the_owner_fills_what_a_helper_refuses_or_leaves() {
 #[tokio::test]
 async fn a_segment_that_is_lost_is_called_so_though_there_is_a_helper() {
     let cluster = with_holes(1).await;
+    cluster.lose_stand_ins();
     cluster.set_helper(&cluster.pool, Taking(carried_out_by(&cluster.other_pool())));
     [0, 1].into_iter().for_each(|index| cluster.damage(segment(1), index, 10));
     let filled = cluster.store.repair_holes(segment(1), BYTES, missing()).await;

@@ -10,7 +10,7 @@ async fn holes_are_filled_with_the_very_bytes_a_seal_would_have_written() {
     let mut dice = Random::new(1);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         for length in [4096, 100_000, 3_000_000] {
-            let mut cluster = Cluster::new(scheme, 0);
+            let mut cluster = Cluster::new(scheme, 1);
             let body = dice.bytes(length);
             cluster.seal(segment(2), &body).await.unwrap();
             cluster.take_down(&dice.choose(scheme.tolerates(), scheme.width()));
@@ -53,6 +53,7 @@ async fn too_few_good_sources_are_an_error_and_nothing_is_written() {
     cluster.take_down(&[0, 5]);
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();
+    cluster.lose_stand_ins();
     cluster.damage(segment(1), 3, 10);
     let filled = cluster.store.repair_holes(segment(1), body.len() as u64, holes.clone()).await;
     assert_eq!(filled, Err(StoreError::Corrupt { segment: segment(1), offset: 0 }));
@@ -70,6 +71,7 @@ async fn a_segment_is_not_lost_if_a_shard_has_arrived_that_was_noted_as_missing(
     cluster.take_down(&[0, 5]);
     cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();
+    cluster.lose_stand_ins();
     let fill = |noted| cluster.store.repair_holes(segment(1), body.len() as u64, noted);
     assert_eq!(fill(holes(&[0, 2, 5])).await, Ok(holes(&[0, 5])));
     assert_eq!(fill(holes(&[0, 5])).await, Ok(holes(&[])));
@@ -117,6 +119,7 @@ async fn a_hole_is_filled_beside_damage_as_long_as_every_block_has_k_right_shard
     cluster.take_down(&[1]);
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();
+    cluster.lose_stand_ins();
     // A long run, a flipped bit, and a sector that cannot be read.
     (0..40).for_each(|block| cluster.damage(segment(1), 0, block * 4096));
     cluster.damage(segment(1), 3, 300_000);

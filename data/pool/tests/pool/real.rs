@@ -326,11 +326,12 @@ async fn a_position_denies_a_band_only_if_it_has_a_shorter_shard() {
 #[tokio::test]
 async fn holes_on_real_nodes_are_filled_from_verified_shards() {
     let mut dice = Random::new(6);
-    for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
+    for scheme in schemes().into_iter().filter(|scheme| scheme.width() > 2) {
         let mut real = Real::new(scheme).await;
         let body = dice.bytes(1_228_800);
         real.store.seal(segment(2), vec![aligned(&body)]).await.unwrap();
-        let dead = dice.choose(scheme.tolerates(), scheme.width());
+        // A seal needs two failure domains.
+        let dead = dice.choose(scheme.tolerates().min(scheme.width() - 2), scheme.width());
         for &number in &dead {
             real.kill(number, true).await;
         }

@@ -18,7 +18,7 @@ async fn positions_that_are_down_become_holes_as_long_as_k_are_there() {
     for scheme in schemes() {
         let body = dice.bytes(500_000);
         for away in 0..=scheme.tolerates() + 1 {
-            let mut cluster = Cluster::new(scheme, 0);
+            let mut cluster = Cluster::new(scheme, 1);
             let mut down = dice.choose(away, scheme.width());
             down.sort_unstable();
             cluster.take_down(&down);
@@ -39,7 +39,7 @@ async fn positions_that_are_down_become_holes_as_long_as_k_are_there() {
 #[tokio::test]
 async fn writing_never_reads() {
     for scheme in schemes() {
-        let mut cluster = Cluster::new(scheme, 0);
+        let mut cluster = Cluster::new(scheme, 1);
         for number in 0..5 {
             cluster.seal(segment(number), &Random::new(number).bytes(777_777)).await.unwrap();
         }
