@@ -9,6 +9,25 @@ pub fn is_tpm_state(name: &str, size: u64) -> bool {
     size == 4 << 20 && matches!(words[..], ["vm" | "base", _, "disk", _])
 }
 
+/// Names what a repository without a key would expose: `volumes`, which are encrypted if their flag says so and otherwise have
+/// the state of a TPM, and the TPMs of `guests`. `None` if there is nothing.
+pub fn describe_secrets<'a>(volumes: impl Iterator<Item = (&'a str, bool)>, guests: &[String]) -> Option<String> {
+    let volumes = volumes
+        .map(|(name, is_encrypted)| format!("the {} volume {name}", if is_encrypted { "encrypted" } else { "TPM's" }));
+    let all = Vec::from_iter(volumes.chain(guests.iter().map(|guest| format!("the TPM of guest {guest}"))));
+    (!all.is_empty()).then(|| crate::text::names(&Vec::from_iter(all.iter().map(String::as_str))))
+}
+
+/// Refuses to store those at a place.
+pub fn plain_text_refusal(place: &impl std::fmt::Display, secrets: &str) -> crate::ApiError {
+    let text = format!("the repository at {place} is not encrypted, and would expose {secrets}");
+    crate::ApiError::new(
+        xsan_types::ErrorKind::Invalid,
+        text,
+        "use a new repository with --key-file, or pass --allow-plain",
+    )
+}
+
 /// Creates or changes a backup schedule. Omitted fields keep their values; a new schedule needs the first three.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -103,7 +122,6 @@ pub struct BackupRequested {
     /// The request is fulfilled when an attempt with at least this number succeeds.
     pub attempt: u64,
     /// That attempt had started before the request, so no other one was requested.
-    #[serde(default)]
     pub already_running: bool,
 }
 
@@ -158,13 +176,10 @@ pub struct BackupScheduleInfo {
     /// Consecutive attempts that reported an error.
     pub failures: u32,
     /// It backs up every guest of every host.
-    #[serde(default)]
     pub all_guests: bool,
     /// The guests that it omits.
-    #[serde(default)]
     pub excluded_guests: Vec<String>,
     /// With `all_guests`, the guests that its runs have found.
-    #[serde(default)]
     pub guests: Vec<ScheduledGuestInfo>,
     /// Absent if its backups are not verified.
     pub verification: Option<VerificationInfo>,
@@ -209,7 +224,8 @@ pub struct VerificationInfo {
 }
 
 /// What a verification has found.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+// It is also stored (docs/format/backup.md#tasks-of-schedules), so its fields cannot change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VerificationResult {
     /// The number of the attempt that completed it.
     pub attempt: u64,

@@ -39,10 +39,45 @@ impl fmt::Display for Severity {
     }
 }
 
+/// A kind of object that problems can concern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ObjectKind {
+    /// A node, by name.
+    Node,
+    /// A device, by ID.
+    Device,
+    /// A pool, by name.
+    Pool,
+    /// A volume that is not in the trash, by name.
+    Volume,
+}
+
+impl ObjectKind {
+    /// All kinds.
+    pub const ALL: [Self; 4] = [Self::Node, Self::Device, Self::Pool, Self::Volume];
+
+    /// Its name in text.
+    pub fn in_text(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Device => "device",
+            Self::Pool => "pool",
+            Self::Volume => "volume",
+        }
+    }
+
+    /// The kind with whose name a health code begins, as in `NODE_DOWN`.
+    pub(crate) fn of_code(code: &str) -> Option<Self> {
+        let (prefix, _) = code.split_once('_')?;
+        Self::ALL.into_iter().find(|kind| prefix.eq_ignore_ascii_case(kind.in_text()))
+    }
+}
+
 /// The part that a problem has in an incident (docs/design/notifications.md#incidents).
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Role {
     /// It is an incident of its own.
+    #[default]
     Alone,
     CauseOf(&'static str),
     ConsequenceOf(&'static str),
@@ -50,12 +85,30 @@ pub(crate) enum Role {
     MayFollow(&'static [&'static str]),
 }
 
+/// An event that some problems record besides `problem_began` (docs/design/management.md#events).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Alarm {
+    /// `redundancy_lost`, and later `redundancy_back`.
+    RedundancyLost,
+    /// `data_lost`.
+    DataLost,
+    /// `volume_full`.
+    VolumeFull,
+    /// `volume_write_conflict`.
+    WriteConflict,
+    /// `device_full`, and later `device_has_room`.
+    DeviceFull,
+}
+
 /// What is known about a health code.
+#[derive(Default)]
 pub struct Description {
     /// What has happened.
     pub meaning: &'static str,
-    /// The severities with which it is reported.
+    /// The severities with which it is reported, the usual one first.
     pub severities: &'static [Severity],
+    /// The kind of object that its subject names, unless the code begins with that kind.
+    pub(crate) subject: Option<ObjectKind>,
     /// What the administrator should do.
     pub action: &'static str,
     /// The page of the manual, relative to docs/.
@@ -67,19 +120,8 @@ pub struct Description {
     /// What lists show. Without one, the code is spelled out: `NEW_CODE` becomes "new code".
     pub(crate) label: Option<&'static str>,
     pub(crate) role: Role,
-}
-
-impl Description {
-    pub(crate) const UNKNOWN: Self = Self {
-        meaning: "",
-        severities: &[],
-        action: "",
-        page: "",
-        stalls: false,
-        may_block: false,
-        label: None,
-        role: Role::Alone,
-    };
+    /// The alarm that all its problems raise.
+    pub(crate) alarm: Option<Alarm>,
 }
 
 /// Declares the codes. The comment of each is its meaning, and the fields are those of [`Description`].
@@ -114,9 +156,9 @@ macro_rules! health_codes {
                     $(Self::$code => Description {
                         meaning: concat!($($meaning),+).trim_ascii_start(),
                         $($field: $value,)+
-                        ..Description::UNKNOWN
+                        ..Description::default()
                     },)+
-                    Self::Other(_) => Description::UNKNOWN,
+                    Self::Other(_) => Description::default(),
                 }
             }
         }

@@ -2,7 +2,6 @@
 
 pub mod stand_ins;
 
-use crate::encryption::Keys;
 use crate::segment::Band;
 use stand_ins::StandIn;
 use std::collections::BTreeMap;
@@ -42,7 +41,7 @@ pub enum StoreError {
         /// Which.
         device: DeviceId,
     },
-    /// No room.
+    /// No space.
     #[error("no space left in the pool")]
     NoSpace,
     /// No such set, segment or shard there.
@@ -93,8 +92,8 @@ pub enum GroupLoss {
     Tolerated,
     /// More, with those that have failed. This one of them may be read again.
     Failed(DeviceId),
-    /// More were given up.
-    GivenUp,
+    /// More were marked lost.
+    MarkedLost,
 }
 
 /// A member as made by [`SegmentStore::create_member`].
@@ -162,17 +161,16 @@ pub struct SegmentRead {
 }
 
 impl SegmentRead {
-    /// A read of one block per checksum, from block `position` on, of a segment that is not cold.
-    pub(crate) fn blocks(
-        segment: SegmentName,
-        segment_bytes: u64,
-        position: u32,
-        crcs: Vec<Crc32c>,
-        wanted_by: WantedBy,
-    ) -> Self {
-        let (offset, length) = (u64::from(position) * BLOCK_BYTES, crcs.len() as u32 * BLOCK_BYTES as u32);
-        let check = Check::Blocks(crcs);
+    /// A read of so many blocks, from block `position` on, of a segment that is not cold.
+    pub(crate) fn new(segment: SegmentName, segment_bytes: u64, position: u64, blocks: usize, check: Check) -> Self {
+        let (offset, length) = (position * BLOCK_BYTES, blocks as u32 * BLOCK_BYTES as u32);
+        let wanted_by = WantedBy::Background;
         Self { segment, segment_bytes, offset, length, check, wanted_by, may_be_cold: false, is_cold: false }
+    }
+
+    /// The same with one block per checksum.
+    pub(crate) fn blocks(segment: SegmentName, bytes: u64, position: u32, crcs: Vec<Crc32c>, by: WantedBy) -> Self {
+        Self { wanted_by: by, ..Self::new(segment, bytes, position.into(), crcs.len(), Check::Blocks(crcs)) }
     }
 
     /// The engine's read of its own metadata, such as a footer or an index page, which has one checksum.
@@ -193,12 +191,12 @@ pub struct HeldShard {
     pub open: bool,
 }
 
-/// How much a pool needs room.
+/// How much free space a pool has.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Need {
+pub struct PoolSpace {
     /// 0 as long as there is plenty, 1 where the reserve begins.
-    pub part: f64,
-    /// 0 as long as garbage can wait, 1 where cleaning must keep up with guests (docs/design/space.md#pressure). Never less than `part`.
+    pub shortage: f64,
+    /// 0 as long as garbage can wait, 1 where cleaning must keep up with guests (docs/design/space.md#pressure). Never less than `shortage`.
     pub pressure: f64,
     /// Bytes of segments that can be written before that.
     pub spare_bytes: u64,
@@ -234,19 +232,15 @@ pub struct Move {
     /// Their positions among those that were offered, the most urgent first.
     pub segments: Vec<usize>,
     /// Held until they are deleted. `None`: another volume is moving segments, which may outdate this plan.
-    pub turn: Option<Permit>,
+    pub permit: Option<Permit>,
 }
 
-/// Work that no guest waits for. Of one kind the urgent one comes first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// Work that no guest waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Positions are missing, and with one more loss so is data.
-    UrgentRepair,
-    /// Positions are missing.
-    Repair,
     /// Garbage is in the way of guests' writes.
     UrgentCleaning,
-    /// Garbage takes room that nobody needs yet.
+    /// Garbage takes space that nobody needs yet.
     Cleaning,
     /// Shards are read to see whether they are as they were.
     Scrub,
@@ -269,7 +263,7 @@ pub enum Cooling {
 /// Held while background work runs.
 pub type Permit = Box<dyn std::any::Any + Send>;
 
-/// Outcome of a seal: the positions that could not be written (their devices are away). At most m.
+/// Outcome of a seal: the positions that could not be written (their devices are offline). At most m.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holes(pub Vec<ShardIndex>);
 
@@ -335,7 +329,8 @@ impl Revisions {
 
 /// Members, segments and rows, as a volume sees them. Its new data goes to one pool; what it has in others is found by its name.
 ///
-/// Calls start at once and in order; each future may be dropped without harm.
+/// Calls start at once and in order; each future may be dropped without harm. The default methods describe a store without device
+/// classes, stand-ins or a witness.
 pub trait SegmentStore: Send + Sync + 'static {
     /// The pool of new segments. It may change at any time; [`SegmentStore::changes`] tells.
     fn home(&self) -> Home;
@@ -354,7 +349,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn group_loss(&self, pg: PgId) -> BoxFuture<'static, GroupLoss>;
 
     /// Devices for a new journal set: f+1 in different failure domains, fewer while domains are down (never fewer than 2, 1 only by
-    /// explicit policy or scheme), none of `avoid`. Spread by volume.
+    /// the scheme or in the last domain), none of `avoid`. Spread by volume.
     ///
     /// # Errors
     /// `TooFew`.
@@ -377,12 +372,12 @@ pub trait SegmentStore: Send + Sync + 'static {
         self.choose_pg(volume, number)
     }
 
-    /// Chooses at most `count_max` segments of the home pool, given their groups and sizes, as of the last [`Self::need`].
+    /// Chooses at most `count_max` segments of the home pool, given their groups and sizes, as of the last [`Self::pool_space`].
     fn plan_move(&self, _segments: &[(PgId, u64)], _count_max: usize) -> Option<Move> {
         None
     }
 
-    /// The fraction of a group's positions that did not respond to the last [`Self::need`].
+    /// The fraction of a group's positions that did not respond to the last [`Self::pool_space`].
     fn offline_part(&self, _pg: PgId) -> f64 {
         0.0
     }
@@ -396,22 +391,16 @@ pub trait SegmentStore: Send + Sync + 'static {
         manifest: Vec<SealedSegment>,
     ) -> StoreResult<NewMember>;
 
-    /// See `NodeApi::append`: answers the contiguous length. What is appended was taken on by its owner, so it finds room in the reserve
-    /// when there is none for new data.
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64>;
-
-    /// The same, possibly followed by a flush: see `NodeApi::append_with`.
-    fn append_with(
+    /// See `NodeApi::append_with`. What is appended was taken on by its owner, so it finds space in the reserve when there is none for
+    /// new data.
+    fn append(
         &self,
         member: MemberRef,
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        _flush: bool,
-    ) -> StoreResult<Appended> {
-        let length = self.append(member, segment, offset, data);
-        Box::pin(async move { length.await.map(Appended::unflushed) })
-    }
+        flush: bool,
+    ) -> StoreResult<Appended>;
 
     /// See `NodeApi::flush`.
     fn flush(&self, request: FlushRequest) -> StoreResult<()>;
@@ -437,7 +426,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn sealed(&self, member: MemberRef, segment: SealedSegment) -> StoreResult<()>;
 
     /// See `NodeApi::trim_manifest`.
-    fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()>;
+    fn trim_manifest(&self, member: MemberRef, border: u64) -> StoreResult<()>;
 
     /// Tells all nodes of a registered change so that they free what no longer counts; best effort.
     fn registered(&self, view: RegisterView) -> StoreResult<()>;
@@ -455,9 +444,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// `NoSpace` as well.
-    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _of: CopyOf) -> StoreResult<Holes> {
-        self.seal(segment, body)
-    }
+    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, of: CopyOf) -> StoreResult<Holes>;
 
     /// Reads and verifies; degraded when shards are missing, repaired in place when wrong.
     fn read(&self, read: SegmentRead) -> StoreResult<Buf>;
@@ -469,20 +456,12 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn discard(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
         self.delete(segments)
     }
-    /// Whether the store itself throttles repair. A pool never does: its devices do, and report that.
-    fn gives_way(&self) -> bool {
-        false
-    }
 
     /// What becomes of segments that nobody touches.
-    fn cooling(&self) -> Cooling {
-        Cooling::Never
-    }
+    fn cooling(&self) -> Cooling;
 
     /// Counts up whenever that is set anew.
-    fn coolings(&self) -> tokio::sync::watch::Receiver<u64> {
-        tokio::sync::watch::channel(0).1
-    }
+    fn coolings(&self) -> tokio::sync::watch::Receiver<u64>;
 
     /// Stores a whole segment in the pool's bucket, reads it back and compares.
     fn store_cold(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()>;
@@ -508,14 +487,10 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn is_avoided(&self, device: DeviceId) -> bool;
 
     /// Whether the host of a device is about to stop. It still takes shards, but [`Self::plan_set`] leaves it out if it can.
-    fn is_departing(&self, _device: DeviceId) -> bool {
-        false
-    }
+    fn is_departing(&self, device: DeviceId) -> bool;
 
     /// Whether the node of a device responds now. The map still shows a failed node as online for some seconds.
-    fn responds(&self, _device: DeviceId) -> BoxFuture<'static, bool> {
-        Box::pin(std::future::ready(true))
-    }
+    fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool>;
 
     /// The devices that may have failed together with this one: those of its failure domain, unless that is the owner's.
     fn siblings(&self, _device: DeviceId) -> Vec<DeviceId> {
@@ -524,30 +499,28 @@ pub trait SegmentStore: Send + Sync + 'static {
 
     /// The sector size that a device last reported, if any. It can grow while the device is a journal member
     /// (docs/design/writes.md#physical-sectors).
-    fn sector(&self, _device: DeviceId) -> Option<u32> {
-        None
-    }
+    fn sector(&self, device: DeviceId) -> Option<u32>;
 
     /// Whether new data has no place. What is written all the same uses up the reserve (docs/design/space.md#the-device-reserve).
     fn is_full(&self) -> bool;
 
-    /// Whether room is being made, by any volume.
-    fn makes_room(&self) -> bool;
+    /// Whether space is being freed, by any volume.
+    fn is_freeing_space(&self) -> bool;
 
-    /// Says that a volume is making room, until the answer is dropped.
-    fn make_room(&self) -> Permit;
+    /// Says that a volume is freeing space, until the answer is dropped.
+    fn begin_freeing(&self) -> Permit;
 
-    /// Waits for a turn to do work that no guest waits for.
-    fn turn(&self, work: Work) -> BoxFuture<'static, Permit>;
+    /// Waits for a permit to do work that no guest waits for.
+    fn admit(&self, work: Work) -> BoxFuture<'static, Permit>;
 
-    /// How much the pool needs room, by what its devices say now (docs/design/space.md#pressure).
-    fn need(&self) -> BoxFuture<'static, Need>;
+    /// How much free space the pool has, by what its devices say now (docs/design/space.md#pressure).
+    fn pool_space(&self) -> BoxFuture<'static, PoolSpace>;
 
     /// Counts up whenever the pressure becomes high, or new data finds no place any more: whoever has something to clean may help.
     fn shortages(&self) -> tokio::sync::watch::Receiver<u64>;
 
     /// Completes when new data has a place.
-    fn room(&self) -> BoxFuture<'static, ()>;
+    fn wait_for_space(&self) -> BoxFuture<'static, ()>;
 
     /// Version of the map.
     fn map_epoch(&self) -> Epoch;
@@ -558,29 +531,19 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Shards that a device holds of a volume, in order, the first behind `after`; empty at the end.
     fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>>;
 
-    /// How many more losses a segment of this group survives that has these holes. Devices that are away count as lost.
+    /// How many more losses a segment of this group survives that has these holes. Devices that are offline count as lost.
     fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize;
 
-    /// For how many segments at a time [`SegmentStore::fill_holes`] is worth calling now; one at least.
-    fn fills_at_once(&self) -> usize;
+    /// For how many segments at a time [`SegmentStore::repair_holes`] is worth calling now; one at least.
+    fn repairs_at_once(&self) -> usize;
 
     /// Rebuilds missing positions of a segment that has holes; answers those that are still missing.
-    fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes>;
+    fn repair_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes>;
 
     /// Reports which positions a listed segment misses, and the stand-ins that devices hold for them (docs/design/writes.md#stand-ins).
-    fn note_holes(&self, _segment: SegmentName, _holes: Holes, _stand_ins: Vec<StandIn>) {}
+    fn note_holes(&self, _segment: SealedSegment, _holes: Holes, _stand_ins: Vec<StandIn>) {}
 
-    /// As [`Self::note_holes`], for a store that also counts the size of such segments.
-    fn note_degraded(&self, segment: SealedSegment, holes: Holes, stand_ins: Vec<StandIn>) {
-        self.note_holes(segment.name, holes, stand_ins);
-    }
-
-    /// Whether the cluster has a witness.
-    fn has_witness(&self) -> bool {
-        false
-    }
-
-    /// The devices of the witness.
+    /// The devices of the witness, if the cluster has one.
     fn witness_devices(&self) -> Vec<DeviceId> {
         Vec::new()
     }
@@ -595,10 +558,6 @@ pub trait SegmentStore: Send + Sync + 'static {
         false
     }
 
-    /// Whether [`Self::seal_copy`] succeeds only with the stand-ins that a copy needs to replace its sources (P7).
-    fn protects_copies(&self) -> bool {
-        false
-    }
     /// Whether any stand-in of the volume is known.
     fn has_stand_ins(&self) -> bool {
         false
@@ -624,14 +583,8 @@ pub trait SegmentStore: Send + Sync + 'static {
 /// A segment that is written band by band straight to its k+m extents (P9).
 pub trait RowWriter: Send + Sync + 'static {
     /// Writes the band that follows the last one; `data` concatenated is its blocks. Complete when all k+m positions have
-    /// it. Calls may overlap.
-    fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()>;
-
-    /// The same, possibly followed by a flush. Answers whether all positions have flushed this band and the earlier ones.
-    fn append_with(&self, band: Band, data: Vec<Buf>, _flush: bool) -> StoreResult<bool> {
-        let append = self.append(band, data);
-        Box::pin(async move { append.await.map(|()| false) })
-    }
+    /// it. Calls may overlap. Answers whether all positions have flushed this band and the earlier ones, which `flush` asks for.
+    fn append(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool>;
 
     /// Devices, incarnations and contiguous lengths to name in a FLUSH: everything whose append has completed.
     fn flush_requests(&self) -> Vec<FlushRequest>;
@@ -657,9 +610,7 @@ pub trait Registers: Send + Sync + 'static {
     fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>>;
 
     /// A checkpoint that is or was registered, as far as this host knows without asking others.
-    fn last_known_checkpoint(&self, _volume: VolumeId) -> Option<CheckpointRef> {
-        None
-    }
+    fn last_known_checkpoint(&self, volume: VolumeId) -> Option<CheckpointRef>;
 
     /// A conditional change by a writer who knows `generation` and `version` (ignored by `Take` and `Retire`). `NoAnswer`: repeat it with the
     /// same token until there is an answer; until then neither outcome may be relied on.
@@ -672,11 +623,8 @@ pub trait Registers: Send + Sync + 'static {
         change: RegisterChange,
     ) -> BoxFuture<'static, Result<Register, RegisterError>>;
 
-    /// Records that a volume may lack writes although its reads succeed (P10). `NoAnswer`: repeat it. `Invalid`: these registers cannot
-    /// store the mark.
-    fn mark_suspect(&self, _volume: VolumeId, _reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
-        Box::pin(async { Err(RegisterError::Invalid) })
-    }
+    /// Records that a volume may lack writes although its reads succeed (P10). `NoAnswer`: repeat it.
+    fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>>;
 
     /// What is known of the power loss after which these members of a volume's journal set have restarted (P10).
     fn outage(&self, _volume: VolumeId, _members: Vec<xsan_types::SetMember>) -> BoxFuture<'static, Outage> {
@@ -684,12 +632,5 @@ pub trait Registers: Send + Sync + 'static {
     }
 
     /// The blocks that are unfetched in a volume that has no checkpoint yet (P14); 0 if it has no source.
-    fn source_blocks(&self, _volume: VolumeId) -> u64 {
-        0
-    }
-
-    /// The keys of encrypted volumes. See [`VolumeConfig::with_keys`](crate::VolumeConfig::with_keys).
-    fn keys(&self) -> Option<Arc<dyn Keys>> {
-        None
-    }
+    fn source_blocks(&self, volume: VolumeId) -> u64;
 }

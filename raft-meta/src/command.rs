@@ -12,13 +12,12 @@ use crate::format::{
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
 use crate::incomplete::IncompleteCommand;
-use crate::limits::OnFull;
 use crate::name::Name;
-use crate::options::{Changes, Target};
+use crate::options::{Changes, OnFull, Target};
 use crate::policies::PolicyCommand;
 use crate::safeguards::SafeguardCommand;
 use crate::snapshots::SnapshotCommand;
-use crate::state::{AckPolicy, NodeState};
+use crate::state::{AckPolicy, MetaState, NodeState};
 use crate::tiers::Tier;
 use crate::trash::TrashCommand;
 use serde::{Deserialize, Serialize};
@@ -429,6 +428,13 @@ impl Command {
             }
             _ => SNAPSHOT_VERSION_UNREPORTED,
         }
+    }
+}
+
+impl MetaState {
+    /// The command that raises the feature version to `version`, which all hosts must support; `None` if it is that high already.
+    pub fn raise_command(&self, version: u16) -> Option<Command> {
+        (version > self.version).then_some(Command::RaiseVersion { version })
     }
 }
 

@@ -4,7 +4,6 @@ use crate::batch::Batch;
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::{COMMAND_BYTES_MAX, encode_command};
-use crate::records::Transaction;
 use crate::state::MetaState;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -29,18 +28,11 @@ pub trait Consensus: Send + Sync + 'static {
     /// `NoAnswer`, `Closed`: the view may be stale.
     fn read_barrier(&self) -> BoxFuture<'static, Result<u64, MetaError>>;
 
-    /// The state as known here; a version that does not change any more. Without a barrier it may be stale (with a single
-    /// replica it is not).
+    /// The state as known here; a version that does not change any more. Without a barrier it may be stale.
     fn view(&self) -> Arc<MetaState>;
 
     /// Follows the number of the last applied command: look at the view whenever it grows.
     fn subscribe(&self) -> watch::Receiver<u64>;
-
-    /// Writes a snapshot and cuts the log; for tests and for people. It happens by itself as the log grows.
-    ///
-    /// # Errors
-    /// `NoAnswer`: the old log goes on.
-    fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>>;
 
     /// Completes when this host's data disks hold the current view, as far as they take writes
     /// (docs/design/metadata.md#the-copy-on-the-data-disks). Called before data is freed because of that view.
@@ -84,13 +76,8 @@ impl RegisterClient {
         Self { consensus, before: Vec::new(), after: Vec::new() }
     }
 
-    /// Applies `condition` together with a change. If a record has changed, the change fails as if there were a newer owner.
-    #[must_use]
-    pub fn only_if(self, condition: Transaction) -> Self {
-        self.between(vec![condition.into()], Vec::new())
-    }
-
-    /// As [`RegisterClient::only_if`], with any steps. Those before the change must have no outcome.
+    /// Applies these steps together with a change. Those before it must have no outcome. If a record has changed, the change
+    /// fails as if there were a newer owner.
     #[must_use]
     pub fn between(self, before: Vec<Command>, after: Vec<Command>) -> Self {
         Self { before, after, ..self }

@@ -105,17 +105,7 @@ impl Creation {
         self.options.keys().map(|tag| tag.definition().since).fold(own, u16::max)
     }
 
-    /// Whether [`Creation::first_step`] is all that it needs.
-    pub fn is_one_step(&self) -> bool {
-        self.options.is_empty()
-            && match &self.object {
-                NewObject::Volume { address, .. } => address.is_none(),
-                NewObject::Clone { size, pool, policy, .. } => size.is_none() && pool.is_none() && policy.is_none(),
-                _ => true,
-            }
-    }
-
-    /// The command that creates the object. Older hosts support it too.
+    /// The command that creates the object.
     pub fn first_step(&self) -> Command {
         let name = self.name.clone();
         match self.object.clone() {
@@ -143,7 +133,7 @@ impl Creation {
     }
 
     /// The commands that apply the settings, given the state and the outcome after the first step.
-    pub fn further_steps(&self, state: &MetaState, created: &Outcome) -> Vec<Command> {
+    fn further_steps(&self, state: &MetaState, created: &Outcome) -> Vec<Command> {
         let target = match *created {
             Outcome::Volume(volume) => Target::Volume(volume),
             Outcome::Pool(pool) => Target::Pool(pool),

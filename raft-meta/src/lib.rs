@@ -2,10 +2,8 @@
 //!
 //! Control only: nothing here is on the path of a guest I/O, and guests go on when it is down. The core is pure:
 //! [`MetaState::apply`] is a deterministic function of state and [`Command`], without clock, randomness or I/O. Around
-//! it stands [`Consensus`], which orders commands and makes them durable: [`RaftGroup`] (one voter or several), and
-//! [`SingleReplica`] (one log, one process; what clusters of `xsan dev` were made with). Reading order: [`state`],
-//! [`command`], [`apply`], [`hosts`], [`addresses`], [`options`], [`register`], [`snapshots`], [`trash`], [`tiers`], [`policies`],
-//! [`homes`], [`consensus`], [`single`], [`mod@format`], [`inspect`], [`mod@raft`], [`detector`].
+//! it stands [`Consensus`], which orders commands and makes them durable; [`RaftGroup`] implements it. Reading order: [`state`],
+//! [`command`], [`apply`], [`records`], [`options`], [`register`], [`consensus`], [`mod@format`], [`mod@raft`], [`detector`].
 //!
 //! Bytes: docs/format/meta.md.
 #![forbid(unsafe_code)]
@@ -17,6 +15,7 @@ pub mod attachments;
 pub mod backups;
 mod batch;
 mod changes;
+mod check;
 mod classes;
 pub mod command;
 pub mod consensus;
@@ -31,9 +30,7 @@ pub mod format;
 pub mod homes;
 pub mod hosts;
 pub mod incomplete;
-pub mod inspect;
 mod labels;
-pub mod limits;
 mod lineage;
 mod migration;
 pub mod moves;
@@ -52,17 +49,14 @@ mod reservations;
 pub mod safeguards;
 mod schedules;
 pub mod sharing;
-pub mod single;
 pub mod snapshot_readers;
 pub mod snapshots;
-mod space;
 mod splits;
 pub mod state;
 pub mod tiers;
 mod time_zones;
 pub mod tombstones;
 pub mod trash;
-mod unprotected;
 mod witness;
 mod zones;
 
@@ -83,9 +77,9 @@ pub use homes::{HomeCommand, Leaving};
 pub use hosts::{Authority, Candidacy, HostRecord, Hosts, Served, ShownToken, TokenRecord};
 pub use incomplete::{Incomplete, IncompleteCommand};
 pub use labels::Labels;
-pub use limits::OnFull;
 pub use moves::Rebalance;
 pub use name::{Name, NameError};
+pub use options::{OnFull, UnprotectedWrites};
 pub use policies::{PolicyCommand, Term, Terms};
 pub use quotas::{Quota, ReservedSize, Usage};
 pub use raft::{GroupOptions, RaftGroup, RaftTransport, ReplicaId};
@@ -94,11 +88,9 @@ pub use register::VolumeRegister;
 pub use safeguards::{SafeguardCommand, Safeguards};
 pub use schedules::NewSchedule;
 pub use sharing::{Shared, SharedMap};
-pub use single::{LOG_FILE, Options, SNAPSHOT_FILE, SingleReplica};
 pub use snapshots::{PinId, PinRecord, Schedule, Snapshot, SnapshotCommand};
 pub use state::{AckPolicy, DeviceRecord, MetaState, Node, NodeState, Pool, VOLUME_BYTES_MAX, Volume};
 pub use tiers::Tier;
 pub use time_zones::ScheduleId;
 pub use trash::{TrashCommand, Trashed};
-pub use unprotected::UnprotectedWrites;
 pub use witness::WitnessError;

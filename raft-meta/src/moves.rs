@@ -6,11 +6,11 @@
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::{GIVE_UP_SINCE, OPTIONS_SINCE};
-use crate::state::{MetaState, NodeState, Pool, shared};
+use crate::state::{MetaState, NodeState, Pool};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_placement::{Holders, PgTable, Position, Topology, plan_split};
+use xsan_placement::{Holders, PgTable, Position, Topology};
 use xsan_types::{DeviceId, Epoch, PoolId};
 
 /// Gives the positions of a pool the targets that the planner chooses. It starts a move, or changes the running one.
@@ -26,11 +26,6 @@ pub struct Rebalance {
     pub available: BTreeSet<DeviceId>,
 }
 
-/// A table that several versions of the state share.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct SharedTable(#[serde(with = "shared")] pub(crate) Arc<PgTable>);
-
 impl MetaState {
     /// The holders of a moving pool besides its targets, the origins last. A position may have the same device in several tables.
     pub fn tables_before<'a>(&'a self, pool: &'a Pool) -> Vec<&'a PgTable> {
@@ -38,7 +33,7 @@ impl MetaState {
             return Vec::new();
         }
         let redirected = self.redirected.get(&pool.id).into_iter().flatten().rev();
-        redirected.map(|table| &*table.0).chain([&*pool.table]).collect()
+        redirected.map(|table| &**table).chain([&*pool.table]).collect()
     }
 
     /// All holders of a pool, the targets first.
@@ -114,8 +109,9 @@ impl MetaState {
         returned.retain(|device, _| pool.next.is_none() || is_up(device));
         let emptied = &self.emptied.get(&pool.id).cloned().unwrap_or_default();
         let holders = Holders { topology, targets: pool.places(), earlier: &self.tables_before(pool), emptied };
-        let plan =
-            |holders| plan_split(holders, self.first_groups(pool.id), &returned, &command.full, &command.available);
+        let plan = |holders| {
+            xsan_placement::plan(holders, self.first_groups(pool.id), &returned, &command.full, &command.available)
+        };
         // Too few failure domains are left for a balanced table. The planner of a running move still replaces the lost targets that it can.
         let as_moving = Holders { earlier: &[&pool.table], ..holders };
         match plan(&holders) {
@@ -174,12 +170,12 @@ impl MetaState {
             return;
         }
         let tables = self.redirected.entry(pool.id).or_default();
-        let find = |device| tables.iter().position(|table| table.0.get(at) == device);
+        let find = |device| tables.iter().position(|table| table.get(at) == device);
         let index = find(target).or_else(|| find(origin)).unwrap_or(tables.len());
         if index == tables.len() {
-            tables.push(SharedTable(Arc::clone(&pool.table)));
+            tables.push(Arc::clone(&pool.table));
         }
-        Arc::make_mut(&mut tables[index].0).set(at, target);
+        Arc::make_mut(&mut tables[index]).set(at, target);
     }
 
     /// After a plan at rest, every device that accepts data has its share.

@@ -18,10 +18,6 @@ pub type Guest = Client<UnixStream>;
 const AT_ONCE: u64 = 2;
 /// Free bytes that a test asks for before it starts.
 const FREE_BYTES: u64 = 8 << 30;
-/// A start takes no longer, whatever happened before. The first one creates six indexes, with hundreds of syncs.
-pub const READY_SECONDS: u64 = 60;
-/// With a process for each node it has to make a pool of them first, and others may run beside it.
-const PROCESSES_READY_SECONDS: u64 = 120;
 
 static RUNNING: (Mutex<u64>, Condvar) = (Mutex::new(0), Condvar::new());
 
@@ -185,7 +181,7 @@ impl Cluster {
     /// Starts the process and waits until it can serve.
     ///
     /// # Panics
-    /// It ended instead, or took longer than [`READY_SECONDS`].
+    /// It ended instead, or took longer than [`PATIENCE`](crate::wait::PATIENCE).
     pub fn start(&mut self) -> Duration {
         match self.try_start() {
             Ok(took) => took,
@@ -201,8 +197,7 @@ impl Cluster {
         let began = Instant::now();
         self.spawn();
         let mut ended = None;
-        let patience = if self.dev.has_processes() { PROCESSES_READY_SECONDS } else { READY_SECONDS };
-        eventually(patience, "the cluster is ready", || {
+        eventually("the cluster is ready", || {
             ended = self.dev.process.as_mut().and_then(|child| child.ended().expect("state of the process"));
             if ended.is_some() {
                 return Ok(());
@@ -295,7 +290,7 @@ impl Cluster {
         let mut child = self.dev.process.take().expect("it runs");
         child.signal(libc::SIGTERM).expect("SIGTERM");
         let mut ended = None;
-        eventually(30, "xsan dev ends after SIGTERM", || {
+        eventually("xsan dev ends after SIGTERM", || {
             ended = child.ended().expect("state of the process");
             ended.map(drop).ok_or_else(|| "it runs".to_owned())
         });
@@ -348,11 +343,16 @@ impl Cluster {
     }
 
     /// Waits until the cluster's health is `ok`: nodes up, journal sets complete, no segment with missing positions.
-    pub fn wait_until_whole(&self, seconds: u64) {
-        eventually(seconds, "health ok", || {
+    pub fn wait_until_whole(&self) {
+        eventually("health ok", || {
             let status = self.status();
             if status["health"] == "ok" { Ok(()) } else { Err(status["reasons"].to_string()) }
         });
+    }
+
+    /// As [`Hosts::wait_for_problem`](crate::Hosts::wait_for_problem).
+    pub fn wait_for_problem(&self, code: &str, words: &[&str]) -> String {
+        crate::wait::for_problem(|| self.run(&["status"]), code, words)
     }
 
     /// Sum of the bytes in use on all nodes.
@@ -381,7 +381,7 @@ impl Cluster {
     /// # Panics
     /// It failed.
     pub async fn guest(&self, volume: &str) -> Guest {
-        let connected = crate::within(READY_SECONDS, "the volume serves", self.connect(volume)).await;
+        let connected = crate::within("the volume serves", self.connect(volume)).await;
         connected.unwrap_or_else(|error| panic!("volume {volume} serves: {error}; the log:\n{}", self.log()))
     }
 

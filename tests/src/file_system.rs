@@ -94,7 +94,7 @@ impl LoopDisk {
         let fuse = fuse.map_err(|error| format!("nbdfuse: {error}"))?;
         let mut disk = Self { fuse, place, device: PathBuf::new(), files: None };
         let (file, mut ended) = (disk.place.join("nbd"), None);
-        eventually(20, "nbdfuse shows the volume", || {
+        eventually("nbdfuse shows the volume", || {
             ended = disk.fuse.try_wait().expect("state of the process");
             if ended.is_some() || file.exists() { Ok(()) } else { Err("nothing".to_owned()) }
         });

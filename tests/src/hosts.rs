@@ -14,10 +14,6 @@ use xsan_gateway::client::ClientError;
 use xsan_launcher::process::Background;
 use xsan_launcher::{Daemons, Invitation, client, last_lines};
 
-/// How long all nodes may take to be up.
-const UP_SECONDS: u64 = 60;
-/// `xsan dev` ends by itself when no further node comes up for a minute. Tests start up to eight.
-const DEV_SECONDS: u64 = 8 * UP_SECONDS;
 /// Unless a test says otherwise.
 const DEVICE_SIZE: &str = "2GiB";
 
@@ -93,7 +89,7 @@ impl Hosts {
             self.machines.insert(node, Machine::new(dir, random.fork()));
             self.restart(node);
         }
-        self.wait_until_whole(1, UP_SECONDS);
+        self.wait_until_whole(1);
     }
 
     /// A cluster whose nodes are on hosts of a network of their own, made with the commands of a person, with a pool of `scheme`.
@@ -117,7 +113,7 @@ impl Hosts {
     pub fn in_network_with(nodes: usize, others: usize, scheme: &str) -> Result<Self, String> {
         let hosts = Self::in_network_without_pool(nodes, others)?;
         hosts.ok(1, &["pool", "create", "--ec", scheme]);
-        hosts.wait_until_whole(1, UP_SECONDS);
+        hosts.wait_until_whole(1);
         Ok(hosts)
     }
 
@@ -162,7 +158,7 @@ impl Hosts {
                 token = made.json()["token"].as_str().expect("a token").to_owned();
             }
             hosts.start_by(node, hosts.network().on(node, program));
-            hosts.wait_until_up(1, node);
+            hosts.wait_for_state(1, node, "up");
         }
         Ok(hosts)
     }
@@ -203,13 +199,6 @@ impl Hosts {
         (1..).take_while(|&node| self.dir(node).exists()).count()
     }
 
-    fn wait_until_up(&self, at: usize, node: usize) {
-        eventually(UP_SECONDS, "a node is up", || match self.state(at, node) {
-            state if state == "up" => Ok(()),
-            state => Err(format!("n{node}: {state}")),
-        });
-    }
-
     /// Starts all processes.
     pub fn start(&mut self) {
         if self.network.is_some() || !self.machines.is_empty() {
@@ -218,13 +207,13 @@ impl Hosts {
             // A node that is killed before `xsan dev` is ready makes it end all the others.
             let before = self.cluster.times_ready();
             self.cluster.start();
-            eventually(DEV_SECONDS, "all processes are ready", || match self.cluster.runs() {
+            eventually("all processes are ready", || match self.cluster.runs() {
                 _ if self.cluster.times_ready() > before => Ok(()),
                 true => Err(self.run(1, &["health"]).stdout),
                 false => panic!("xsan dev has ended:\n{}", self.cluster.log()),
             });
         }
-        self.wait_until_whole(1, UP_SECONDS);
+        self.wait_until_whole(1);
     }
 
     /// SIGTERM to all of them.
@@ -233,7 +222,7 @@ impl Hosts {
         for node in restarted {
             self.signal(node, "TERM");
             let mut child = self.daemons.processes.remove(&node).expect("listed");
-            eventually(30, "a node ends after SIGTERM", || match child.ended() {
+            eventually("a node ends after SIGTERM", || match child.ended() {
                 Ok(Some(_)) => Ok(()),
                 other => Err(format!("{other:?}")),
             });
@@ -306,7 +295,7 @@ impl Hosts {
         assert!(sent.is_ok_and(|status| status.success()), "SIG{signal} to n{node}");
         // One thread receives the signal and stops the others, which serve requests until it is scheduled.
         if signal == "STOP" {
-            eventually(60, "all threads have stopped", || {
+            eventually("all threads have stopped", || {
                 let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
                 let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
                 states.find(|stat| !stat.contains(") T ") && !stat.contains(") D ")).map_or(Ok(()), Err)
@@ -321,12 +310,12 @@ impl Hosts {
         self.reap(node);
         // A dying process loses its command line before it closes its sockets.
         let Some(process) = process else { return };
-        eventually(60, "a killed node has closed its files", || {
+        eventually("a killed node has closed its files", || {
             let threads = std::fs::read_dir(process.join("task")).map_or(0, Iterator::count);
             let stat = std::fs::read_to_string(process.join("stat")).unwrap_or_default();
             if threads == 0 || threads == 1 && stat.contains(") Z ") { Ok(()) } else { Err(stat) }
         });
-        eventually(60, "the port of a killed node is free", || match self.bind_port(node) {
+        eventually("the port of a killed node is free", || match self.bind_port(node) {
             Some(Err(error)) if error.kind() == std::io::ErrorKind::AddrInUse => Err(error.to_string()),
             _ => Ok(()),
         });
@@ -382,7 +371,7 @@ impl Hosts {
         }
         let name = format!("n{node}");
         let mut token = None;
-        eventually(UP_SECONDS, "a wiped host is let in under its old name", || {
+        eventually("a wiped host is let in under its old name", || {
             if token.is_none() {
                 let made = self.run(other, &["cluster", "token"]);
                 if made.code != 0 {
@@ -427,7 +416,7 @@ impl Hosts {
     /// Waits for the end of a node that was sent a signal.
     pub fn reap(&mut self, node: usize) {
         self.daemons.reap(node).expect("the end of the process");
-        eventually(60, "a killed node is gone", || match self.pid(node) {
+        eventually("a killed node is gone", || match self.pid(node) {
             None => Ok(()),
             Some(pid) => Err(format!("process {pid}")),
         });
@@ -496,7 +485,7 @@ impl Hosts {
 
     /// Until then it counts as one that does not run: a second one could be started, and the wrong one waited for.
     fn wait_until_started(&mut self, node: usize) {
-        eventually(UP_SECONDS, "a started node has its number, or has ended", || {
+        eventually("a started node has its number, or has ended", || {
             let ended = self.daemons.process(node).and_then(Background::ended);
             match (ended, self.pid(node)) {
                 (Ok(None), None) => Err("neither".into()),
@@ -534,20 +523,12 @@ impl Hosts {
 
     /// Waits until a node reports a problem with this code whose JSON has all `words`, and returns that JSON.
     pub fn wait_for_problem(&self, at: usize, code: &str, words: &[&str]) -> String {
-        let mut found = None;
-        eventually(90, &format!("n{at} reports {code} with {words:?}"), || {
-            let outcome = self.run(at, &["status"]);
-            let status: Value = serde_json::from_str(&outcome.stdout).map_err(|_| outcome.stderr)?;
-            let problems = status["problems"].as_array().into_iter().flatten().filter(|it| it["code"] == code);
-            found = problems.map(Value::to_string).find(|text| words.iter().all(|word| text.contains(word)));
-            found.as_ref().map(drop).ok_or_else(|| status["problems"].to_string())
-        });
-        found.unwrap_or_default()
+        crate::wait::for_problem(|| self.run(at, &["status"]), code, words)
     }
 
     /// Waits until a node says that the cluster is whole and has a pool.
-    pub fn wait_until_whole(&self, node: usize, seconds: u64) {
-        eventually(seconds, "all nodes up, health ok", || {
+    pub fn wait_until_whole(&self, node: usize) {
+        eventually("all nodes up, health ok", || {
             let outcome = self.run(node, &["status"]);
             if outcome.code != 0 {
                 return Err(outcome.stderr);
@@ -563,6 +544,14 @@ impl Hosts {
                 return Err("a node is suspect".to_owned());
             }
             if is_ok && is_made { Ok(()) } else { Err(status["reasons"].to_string()) }
+        });
+    }
+
+    /// Waits until a node has a state, as another one sees it.
+    pub fn wait_for_state(&self, at: usize, node: usize, wanted: &str) {
+        eventually(&format!("n{node} is {wanted}"), || match self.state(at, node) {
+            state if state == wanted => Ok(()),
+            state => Err(state),
         });
     }
 

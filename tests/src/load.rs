@@ -177,7 +177,7 @@ pub async fn read_all_back(guest: &mut Guest, ledger: &Shared, when: &str) {
     let mut offset = 0;
     while offset < total {
         let length = READ_BYTES.min(total - offset);
-        let read = crate::within(60, "a read of 1 MiB", guest.read(offset, length)).await;
+        let read = crate::within("a read of 1 MiB", guest.read(offset, length)).await;
         let bytes = read.unwrap_or_else(|error| panic!("{when}: read at {offset} failed: {error}"));
         if let Err(wrong) = ledger.lock().expect("ledger").check(offset, &bytes) {
             panic!("{when}: {wrong:?}");
@@ -204,7 +204,7 @@ pub async fn write_some(dir: PathBuf, volume: &str, ledger: &Shared, random: &mu
         running.push(tokio::spawn(writer.run()));
     }
     for writer in running {
-        let (_, result) = crate::within(120, "the writers", writer).await.expect("no panic of a writer");
+        let (_, result) = crate::within("the writers", writer).await.expect("no panic of a writer");
         if let Err(error) = result {
             panic!("a request failed: {error}");
         }

@@ -2,8 +2,8 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
-use xsan_env::lock;
+use std::sync::Arc;
+use xsan_env::Mutex;
 
 /// A request that was received.
 #[derive(Clone, Debug)]
@@ -49,7 +49,7 @@ impl Receiver {
     #[must_use]
     pub fn at(&self, path: &str) -> Vec<Received> {
         let is_for_path = |it: &&Received| it.head.split(' ').nth(1).is_some_and(|own| own.starts_with(path));
-        lock(&self.received).iter().filter(is_for_path).cloned().collect()
+        self.received.lock().iter().filter(is_for_path).cloned().collect()
     }
 }
 
@@ -59,7 +59,7 @@ fn serve(mut stream: &TcpStream, log: &Mutex<Vec<Received>>) -> std::io::Result<
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     reader.by_ref().take(length.unwrap_or(0)).read_to_string(&mut body)?;
     let path = head.split(' ').nth(1).unwrap_or_default().to_owned();
-    lock(log).push(Received { head, body });
+    log.lock().push(Received { head, body });
     if path.starts_with("/hang") {
         return reader.read_to_end(&mut Vec::new()).map(drop);
     }

@@ -15,8 +15,6 @@ use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
-/// A host must be able to come back from anything in this time.
-const HEALED_SECONDS: u64 = 60;
 /// A fault can stop the clients for the rest of a round, which would then have little to check.
 const WRITES_BEFORE_FAULTS: u64 = 100;
 
@@ -302,5 +300,5 @@ fn heal(hosts: &mut Hosts) {
             hosts.restart(node);
         }
     }
-    hosts.wait_until_whole(1, HEALED_SECONDS);
+    hosts.wait_until_whole(1);
 }

@@ -106,7 +106,7 @@ impl S3Server {
         std::fs::write(&settings, lines.concat()).expect("written");
         hosts.stop();
         (1..=hosts.count()).for_each(|node| hosts.restart_with(node, "XSAN_S3_ENV_FILE", &settings));
-        hosts.wait_until_whole(1, 120);
+        hosts.wait_until_whole(1);
         settings
     }
 

@@ -1,6 +1,7 @@
-//! Waiting on conditions, always with a bound.
+//! Waiting on conditions, always with the same bound.
 
-use std::future::Future;
+use crate::Outcome;
+use serde_json::Value;
 use std::time::{Duration, Instant};
 
 /// Bounds of the pause between two checks of a condition. Most checks run `xsan`, at 20 ms of CPU time each, so the pause grows
@@ -8,33 +9,41 @@ use std::time::{Duration, Instant};
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(700);
 
-/// Waits until `holds` says so.
+/// How long anything may take. It only ends a test that has failed, so it suits the slowest machine. The simulator tests how long things
+/// take. It is shorter than the ten minutes after which a cluster gives up waiting for a host, so that timer satisfies no wait.
+pub const PATIENCE: Duration = Duration::from_mins(5);
+
+/// Repeats `check` until it succeeds, and returns its result.
 ///
 /// # Panics
-/// It did not within `seconds`; the text says what was waited for and what `holds` last saw.
-pub fn eventually(seconds: u64, what: &str, mut holds: impl FnMut() -> Result<(), String>) {
-    let (began, limit) = (Instant::now(), Duration::from_secs(seconds));
+/// It did not within [`PATIENCE`]; the text says what was waited for and what `check` last saw.
+pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
+    let began = Instant::now();
     loop {
-        match holds() {
-            // It may fail on a slower machine: `NEXTEST_SUCCESS_OUTPUT=final` shows these.
-            Ok(()) if began.elapsed() > limit / 2 => {
-                return println!("close: {what}: {:.0?} of {seconds} s", began.elapsed());
-            }
-            Ok(()) => return,
-            Err(seen) => assert!(began.elapsed() < limit, "{what}: not within {seconds} s; last seen: {seen}"),
+        match check() {
+            Ok(result) => return result,
+            Err(seen) => assert!(began.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}; last seen: {seen}"),
         }
         // tidy-allow(sleep): the pause between two looks at a condition of another process
         std::thread::sleep((began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX));
     }
 }
 
-/// Runs a future that must end within `seconds`.
+/// Runs a future that must end within [`PATIENCE`].
 ///
 /// # Panics
 /// It did not.
-pub async fn within<T>(seconds: u64, what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(Duration::from_secs(seconds), future).await {
-        Ok(value) => value,
-        Err(_) => panic!("{what}: not within {seconds} s"),
-    }
+pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
+}
+
+/// Waits until `status` has a problem with this code whose JSON has all `words`, and returns that JSON.
+pub(crate) fn for_problem(status: impl Fn() -> Outcome, code: &str, words: &[&str]) -> String {
+    eventually(&format!("{code} with {words:?}"), || {
+        let outcome = status();
+        let status: Value = serde_json::from_str(&outcome.stdout).map_err(|_| outcome.stderr)?;
+        let problems = status["problems"].as_array().into_iter().flatten().filter(|it| it["code"] == code);
+        let found = problems.map(Value::to_string).find(|text| words.iter().all(|word| text.contains(word)));
+        found.ok_or_else(|| status["problems"].to_string())
+    })
 }

@@ -64,7 +64,7 @@ impl Recorder {
         let mut command = tool("qemu-nbd");
         command.args(["--discard=unmap", "--image-opts", &options, "--socket"]).arg(&socket);
         let server = Background::start(&mut command, &dir.join("qemu.log")).map_err(|error| error.to_string())?;
-        eventually(60, "qemu-nbd listens", || socket.exists().then_some(()).ok_or_else(String::new));
+        eventually("qemu-nbd listens", || socket.exists().then_some(()).ok_or_else(String::new));
         let mut disk = LoopDisk::new(dir.join("fuse"), &socket, "")?;
         disk.mount(kind, at)?;
         Ok(Self { disk, server, dir, kind })

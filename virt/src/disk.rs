@@ -28,7 +28,7 @@ const SOCKET_APPEARS_WITHIN: Duration = Duration::from_secs(2);
 pub async fn element(client: &Client, name: &str, target: &str, use_virtio: bool) -> Result<String, Error> {
     let status = client.status().await?;
     let volume = status.volume(name)?;
-    let access = access(client, name).await?;
+    let access = client.list_grants(name).await?;
     if use_virtio { virtio(&status, volume, &access, target).await } else { nbd(&status, volume, &access, target) }
 }
 
@@ -90,53 +90,54 @@ pub fn on_io_thread(element: String, thread: Option<u32>) -> String {
     element.replacen("<driver name='qemu'", &format!("<driver name='qemu' iothread='{thread}'"), 1)
 }
 
-/// Who may open a volume.
-pub(crate) async fn access(client: &Client, name: &str) -> Result<VolumeAccess, Error> {
-    client.list_grants(name).await
-}
-
 /// How a guest reaches its volume, in rising order of preference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Way {
+enum Transport {
     SharedSocket,
     Address,
     AddressWithTls,
     OwnSocket,
 }
 
-/// The best of the `possible` ways that is granted, and whether it is read-only. A way that can write is better than any other.
-fn choose(access: &VolumeAccess, possible: impl Fn(Way) -> bool) -> Result<(Way, bool), Error> {
+/// The best of the `possible` transports that is granted, and whether it is read-only. A transport that can write is better than any other.
+fn choose(access: &VolumeAccess, possible: impl Fn(Transport) -> bool) -> Result<(Transport, bool), Error> {
     if !access.restricted {
-        return Ok((Way::SharedSocket, false));
+        return Ok((Transport::SharedSocket, false));
     }
     let granted = access.grants.iter().map(|grant| {
-        let way = match grant.grantee {
-            Grantee::Local => Way::SharedSocket,
-            Grantee::Network { .. } => Way::Address,
-            Grantee::Client { .. } => Way::AddressWithTls,
-            Grantee::Socket { .. } => Way::OwnSocket,
+        let transport = match grant.grantee {
+            Grantee::Local => Transport::SharedSocket,
+            Grantee::Network { .. } => Transport::Address,
+            Grantee::Client { .. } => Transport::AddressWithTls,
+            Grantee::Socket { .. } => Transport::OwnSocket,
         };
-        (way, grant.read_only)
+        (transport, grant.read_only)
     });
-    granted.filter(|(way, _)| possible(*way)).max_by_key(|&(way, read_only)| (!read_only, way)).ok_or_else(|| {
-        let name = &access.volume;
-        let next =
-            format!("run `{}`, or see docs/use/access.md for stricter grants", command!("grant add {} --local", name));
-        error(Invalid, format!("volume {name} is restricted, and has no grant that such a disk can use"), &next)
-    })
+    granted
+        .filter(|(transport, _)| possible(*transport))
+        .max_by_key(|&(transport, read_only)| (!read_only, transport))
+        .ok_or_else(|| {
+            let name = &access.volume;
+            let next = format!(
+                "run `{}`, or see docs/use/access.md for stricter grants",
+                command!("grant add {} --local", name)
+            );
+            error(Invalid, format!("volume {name} is restricted, and has no grant that such a disk can use"), &next)
+        })
 }
 
 /// An NBD disk: at the volume's own socket, at its service address, or at this host's shared socket, as its grants allow.
 pub fn nbd(status: &ClusterStatus, volume: &VolumeInfo, access: &VolumeAccess, target: &str) -> Result<String, Error> {
-    let is_possible = |way| volume.address.is_some() || matches!(way, Way::SharedSocket | Way::OwnSocket);
-    let (way, read_only) = choose(access, is_possible)?;
-    let host = match (way, &volume.address) {
-        (Way::Address | Way::AddressWithTls, Some(address)) => at_address(&address.uri)
+    let is_possible =
+        |transport| volume.address.is_some() || matches!(transport, Transport::SharedSocket | Transport::OwnSocket);
+    let (transport, read_only) = choose(access, is_possible)?;
+    let host = match (transport, &volume.address) {
+        (Transport::Address | Transport::AddressWithTls, Some(address)) => at_address(&address.uri)
             .ok_or_else(|| error(Internal, format!("the daemon reported an invalid URI: {}", address.uri), ""))?,
-        (Way::OwnSocket, _) => at_socket(&volume_socket(&node_dir(status)?, &volume.name))?,
+        (Transport::OwnSocket, _) => at_socket(&volume_socket(&node_dir(status)?, &volume.name))?,
         _ => at_socket(&nbd_socket(status)?)?,
     };
-    Ok(disk(volume, &host, target, way, read_only))
+    Ok(disk(volume, &host, target, transport, read_only))
 }
 
 /// The directory of the node that has reported `status`.
@@ -163,11 +164,11 @@ fn at_address(uri: &str) -> Option<String> {
     Some(format!("<host name='{}' port='{}'/>", address.ip(), address.port()))
 }
 
-fn disk(volume: &VolumeInfo, host: &str, target: &str, way: Way, read_only: bool) -> String {
+fn disk(volume: &VolumeInfo, host: &str, target: &str, transport: Transport, read_only: bool) -> String {
     let VolumeInfo { name, id, shared, .. } = volume;
     // Guests find it as /dev/disk/by-id/virtio-xsan-…, whatever it is called.
     let shareable = if *shared { "  <shareable/>\n" } else { "" };
-    let tls = if way == Way::AddressWithTls { " tls='yes'" } else { "" };
+    let tls = if transport == Transport::AddressWithTls { " tls='yes'" } else { "" };
     let read_only = if read_only { "  <readonly/>\n" } else { "" };
     let blockio = SectorSize::for_volume(volume.live_bytes.filter(|_| volume.source.is_none()), *shared).blockio();
     format!(
@@ -218,13 +219,11 @@ pub(crate) async fn virtio(
     target: &str,
 ) -> Result<String, Error> {
     // The daemon itself tells the guest that a disk is read-only.
-    choose(access, |way| way == Way::SharedSocket)?;
+    choose(access, |transport| transport == Transport::SharedSocket)?;
     let dir = node_dir(status)?;
     let socket = virtio_socket(&dir, VolumeId(volume.id));
     let link = dir.join(VIRTIO_FOLDER).join(NAMES_FOLDER).join(&volume.name);
-    // A daemon of an older release creates no links.
-    let has_link = link.as_os_str().len() <= SOCKET_PATH_MAX && link.parent().is_some_and(Path::is_dir);
-    let path = if has_link { &link } else { &socket };
+    let path = if link.as_os_str().len() <= SOCKET_PATH_MAX { &link } else { &socket };
     wait_for_socket(path, &socket, &volume.name).await?;
     // Without `queues`, QEMU asks for one per vCPU, and does not start if the daemon offers fewer.
     Ok(format!(
@@ -297,10 +296,10 @@ mod tests {
         let backup = grant(Grantee::Client { name: "backup".into() }, true);
         let mut access =
             VolumeAccess { volume: "vm1".into(), restricted: true, grants: vec![backup], ..VolumeAccess::default() };
-        assert_eq!(choose(&access, |_| true).ok(), Some((Way::AddressWithTls, true)));
-        assert!(choose(&access, |way| way == Way::SharedSocket).is_err());
+        assert_eq!(choose(&access, |_| true).ok(), Some((Transport::AddressWithTls, true)));
+        assert!(choose(&access, |transport| transport == Transport::SharedSocket).is_err());
         access.grants.push(grant(Grantee::Local, false));
-        assert_eq!(choose(&access, |_| true).ok(), Some((Way::SharedSocket, false)));
+        assert_eq!(choose(&access, |_| true).ok(), Some((Transport::SharedSocket, false)));
     }
 
     #[test]

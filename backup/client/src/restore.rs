@@ -62,14 +62,13 @@ impl Restore {
     /// Writes the data. With `skip_damaged`, damaged ranges read as zeroes.
     pub async fn fill(&mut self, store: &Store, skip_damaged: bool, observer: &Observer) -> Result<(), Error> {
         self.check_free_space(store).await?;
-        self.destination.warning().iter().for_each(|warning| observer.notice(warning));
         let (sender, pieces) = mpsc::channel(PIECES);
         let reading =
             store.repository.restore(self.backup, Arc::new(Pieces(sender)), skip_damaged, observer.progress());
         let (read, written) = tokio::join!(reading, self.destination.write(pieces));
         written?;
-        let restored = read.map_err(|cause| store.error(&cause))?;
-        let lost: u64 = restored.lost.iter().map(|range| range.count * BLOCK_BYTES).sum();
+        let lost = read.map_err(|cause| store.error(&cause))?;
+        let lost: u64 = lost.iter().map(|range| range.count * BLOCK_BYTES).sum();
         if lost > 0 {
             let (lost, name) = (format_bytes(lost), &self.destination.volume().name);
             observer.notice(&format!("warning: {lost} of damaged data was skipped and reads as zeroes in {name}"));

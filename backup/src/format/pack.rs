@@ -1,8 +1,8 @@
 //! Packs: changed blocks in order of the volume, in pieces that are read one by one, behind a table of their lengths.
 
 use super::codec::Reader;
+use super::compression::{METHOD_BYTES, compress, decompress};
 use super::guard::{Guarded, HEADER_BYTES, Kind, ObjectKey, RepositoryKey, SALT_BYTES, TAG_BYTES};
-use super::squeeze::{SQUEEZED_MORE, squeeze, unsqueeze};
 use super::{Fault, name};
 use crate::format::name::BackupId;
 use std::ops::Range;
@@ -20,7 +20,7 @@ const PLAN_BYTES: usize = 32;
 const TABLE_BYTES: usize = 4 + PIECES_MAX * 4 + PLAN_BYTES;
 /// What must be read of a pack to know where its pieces are.
 pub const TABLE_END: u64 = (HEADER_BYTES + TABLE_BYTES + TAG_BYTES) as u64;
-const STORED_PIECE_BYTES_MAX: usize = SQUEEZED_MORE + PIECE_BYTES + TAG_BYTES;
+const STORED_PIECE_BYTES_MAX: usize = METHOD_BYTES + PIECE_BYTES + TAG_BYTES;
 /// Longest pack as it is stored.
 pub const STORED_PACK_BYTES_MAX: u64 = TABLE_END + (PIECES_MAX * STORED_PIECE_BYTES_MAX) as u64;
 
@@ -32,31 +32,23 @@ pub struct PackWriter {
     object: Guarded,
     lengths: Vec<u32>,
     blocks: u64,
-    compress: bool,
 }
 
 impl PackWriter {
     /// For `blocks` blocks.
-    pub fn new(
-        key: &RepositoryKey,
-        id: BackupId,
-        number: u32,
-        salt: [u8; SALT_BYTES],
-        blocks: u64,
-        compress: bool,
-    ) -> Self {
+    pub fn new(key: &RepositoryKey, id: BackupId, number: u32, salt: [u8; SALT_BYTES], blocks: u64) -> Self {
         assert!((1..=PACK_BLOCKS).contains(&blocks), "a pack of {blocks} blocks");
         let pieces = blocks.div_ceil(PIECE_BLOCKS) as usize;
-        let room = TABLE_END as usize - HEADER_BYTES + pieces * STORED_PIECE_BYTES_MAX;
-        let mut object = Guarded::new(key, Kind::Pack, &name::pack_stem(id, number), salt, room);
+        let capacity = TABLE_END as usize - HEADER_BYTES + pieces * STORED_PIECE_BYTES_MAX;
+        let mut object = Guarded::new(key, Kind::Pack, &name::pack_stem(id, number), salt, capacity);
         object.reserve(TABLE_BYTES);
-        Self { object, lengths: Vec::with_capacity(pieces), blocks, compress }
+        Self { object, lengths: Vec::with_capacity(pieces), blocks }
     }
 
     /// Adds the next piece: [`PIECE_BYTES`], or what is left for the last one.
     pub fn add(&mut self, blocks: &[u8]) {
         let number = self.lengths.len() as u32 + 1;
-        let length = self.object.piece(number, |into| squeeze(blocks, self.compress, into));
+        let length = self.object.piece(number, |into| compress(blocks, true, into));
         self.lengths.push(length as u32);
     }
 
@@ -89,15 +81,15 @@ impl PackTable {
     pub fn read(key: &RepositoryKey, id: BackupId, number: u32, start: &[u8]) -> Result<Self, Fault> {
         let key = key.open(Kind::Pack, &name::pack_stem(id, number), start)?;
         let mut table = start.get(HEADER_BYTES..TABLE_END as usize).ok_or(Fault::Short)?.to_vec();
-        let mut reader = Reader::new(key.unlock(0, &mut table)?);
-        let blocks = u64::from(reader.u32()?);
+        let mut reader = Reader(key.unlock(0, &mut table)?);
+        let blocks = u64::from(u32::from_le_bytes(reader.read()?));
         if !(1..=PACK_BLOCKS).contains(&blocks) {
             return Err(Fault::Value("a number of blocks"));
         }
         let pieces = blocks.div_ceil(PIECE_BLOCKS) as usize;
         let mut offsets = vec![TABLE_END];
         for number in 0..PIECES_MAX {
-            let length = reader.u32()? as usize;
+            let length = u32::from_le_bytes(reader.read()?) as usize;
             if (number < pieces) != (TAG_BYTES..=STORED_PIECE_BYTES_MAX).contains(&length) {
                 return Err(Fault::Value("a length"));
             }
@@ -105,7 +97,7 @@ impl PackTable {
                 offsets.push(offsets[number] + length as u64);
             }
         }
-        Ok(Self { key, blocks, plan: reader.array()?, offsets })
+        Ok(Self { key, blocks, plan: reader.read()?, offsets })
     }
 
     /// Length of the whole pack.
@@ -125,7 +117,7 @@ impl PackTable {
 
     /// The blocks of a piece, from its stored bytes.
     pub fn piece(&self, number: usize, stored: &mut [u8]) -> Result<Vec<u8>, Fault> {
-        let blocks = unsqueeze(self.key.unlock(number as u32 + 1, stored)?, PIECE_BYTES)?;
+        let blocks = decompress(self.key.unlock(number as u32 + 1, stored)?, PIECE_BYTES)?;
         let expected = (self.blocks - number as u64 * PIECE_BLOCKS).min(PIECE_BLOCKS) * BLOCK_BYTES;
         if blocks.len() as u64 == expected { Ok(blocks) } else { Err(Fault::Value("a length")) }
     }
@@ -154,7 +146,7 @@ mod tests {
     }
 
     fn pack(key: &RepositoryKey, blocks: &[u8]) -> Vec<u8> {
-        let mut writer = PackWriter::new(key, ID, 2, [9; SALT_BYTES], blocks.len() as u64 / BLOCK_BYTES, true);
+        let mut writer = PackWriter::new(key, ID, 2, [9; SALT_BYTES], blocks.len() as u64 / BLOCK_BYTES);
         blocks.chunks(PIECE_BYTES).for_each(|piece| writer.add(piece));
         writer.finish(&[8; 32])
     }

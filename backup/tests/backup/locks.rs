@@ -216,7 +216,7 @@ async fn every_backup_outlasts_its_period_with_old_packs_and_prunes_and_most_nee
         renewals += u32::from(bucket.0.lock_requests.load(SeqCst) > 40);
         let until = lock_of(&repository, &new).await.unwrap().until;
         assert!(((day + 30) * DAY..=(day + 40) * DAY).contains(&until), "day {day}");
-        repository.prune(&[base.backup.id], Duration::MAX).await.unwrap();
+        repository.prune(&[base.backup.id], &[], Duration::MAX).await.unwrap();
         kept.push(new);
     }
     assert_eq!(renewals, 4, "every eleventh day");
@@ -243,7 +243,7 @@ async fn every_backup_outlasts_its_period_with_old_packs_and_prunes_and_most_nee
         assert_reads(&earlier, &kept[day as usize], &mut Random::new(day), "as of then").await;
         assert_eq!(earlier.guests().await.unwrap().backups.len(), usize::from(day == 50));
         assert_eq!(earlier.guest_files(&guest).await.unwrap().ok(), (day == 50).then(|| files.clone()));
-        assert!(matches!(earlier.prune(&[], Duration::MAX).await, Err(Error::Store(_))));
+        assert!(matches!(earlier.prune(&[], &[], Duration::MAX).await, Err(Error::Store(_))));
     }
 }
 
@@ -388,7 +388,7 @@ async fn modes_only_become_stricter_and_a_wrong_clock_sets_no_lock() {
 
 #[tokio::test]
 async fn a_policy_and_a_receipt_of_version_1_are_read_and_still_written_alike() {
-    use crate::golden::{from_file, repeated, stored, to_file};
+    use crate::golden::{back_up, from_file, repeated, stored, to_file};
     let (bucket, user) = (Bucket::default(), UserKey::new(b"a key"));
     let (objects, env): (Arc<dyn Objects>, _) = (Arc::new(bucket.clone()), repeated());
     bucket.0.now.store(env.wall_millis(), SeqCst);

@@ -12,8 +12,8 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    BENCHMARK, BENCHMARK_SETUP, ClusterStatus, CreateVolume, DeleteVolume, Done, MarkIncomplete, TOKEN_SEPARATOR,
-    VolumeInfo, command,
+    BENCHMARK, BENCHMARK_SETUP, ClusterStatus, CreateVolume, DeleteVolume, MarkIncomplete, TOKEN_SEPARATOR, VolumeInfo,
+    command,
 };
 use xsan_env::Env;
 use xsan_types::ErrorKind::Unavailable;
@@ -35,14 +35,13 @@ pub(crate) struct Volumes {
     names: Vec<String>,
     /// The request for the last of them. It outlives an interruption, because the volume may still appear.
     creating: Option<BoxFuture<'static, Result<xsan_api::VolumeSummary, Error>>>,
-    has_warned: bool,
 }
 
 impl Volumes {
     pub fn new(client: &Client, env: &Env) -> Self {
         // 53 bits survive every JSON parser.
         let (client, token, env) = (client.clone(), env.random() >> 11, env.clone());
-        Self { client, env, token, next_number: 1, names: Vec::new(), creating: None, has_warned: false }
+        Self { client, env, token, next_number: 1, names: Vec::new(), creating: None }
     }
 
     /// What the names of all its volumes begin with.
@@ -61,16 +60,6 @@ impl Volumes {
         self.creating = Some(Box::pin(async move { client.create_volume(&request).await }));
         self.finish_creating().await?;
         let volume = self.client.volume(&name).await?;
-        if volume.incomplete.is_none() {
-            if !std::mem::replace(&mut self.has_warned, true) {
-                progress::note(&format!(
-                    "warning: the volumes cannot be marked as temporary until all hosts are upgraded; if this command is killed, \
-                     delete the volumes {}* yourself",
-                    self.prefix()
-                ));
-            }
-            return Disk::connect(&volume.uri, &name, &name).await;
-        }
         let disk = Disk::connect(&volume.uri, &name, &format!("{name}{TOKEN_SEPARATOR}{token}")).await?;
         self.client.mark_incomplete(&name, &mark(BENCHMARK)).await?;
         Ok(disk)
@@ -105,11 +94,7 @@ impl Volumes {
     /// Describes the volumes that are left, and how to delete them.
     pub fn remainder(&self) -> Option<String> {
         let (count, prefix) = (counted(self.names.len(), "temporary volume"), self.prefix());
-        let advice = match self.has_warned {
-            true => "delete each with `xsan volume delete NAME --yes --now`",
-            false => "run `xsan bench --clean`",
-        };
-        (!self.names.is_empty()).then(|| format!("{count} named {prefix}* may be left; {advice}"))
+        (!self.names.is_empty()).then(|| format!("{count} named {prefix}* may be left; run `xsan bench --clean`"))
     }
 }
 
@@ -123,17 +108,14 @@ async fn delete(client: &Client, name: &str, request: DeleteVolume) -> Result<()
     if is_refusal(&deleted, "not_found") { Ok(()) } else { deleted.map(drop) }
 }
 
-/// The volume of `xsan policy reservable --measure` also has a policy of its own name, and may have a snapshot.
-async fn delete_leftover(client: &Client, name: &str, policy: Option<&str>) -> Result<(), Error> {
-    let is_measurement = policy == Some(name);
-    delete(client, name, DeleteVolume { with_snapshots: is_measurement, ..PERMANENTLY }).await?;
-    if !is_measurement {
-        return Ok(());
-    }
+/// Deletes the volume of `xsan policy reservable --measure`, which also has a policy of its own name, and may have a snapshot.
+/// `is_own`: it is not a leftover, and the caller may still be connected.
+pub async fn delete_measurement(client: &Client, name: &str, is_own: bool) -> Result<(), Error> {
+    delete(client, name, DeleteVolume { force: is_own, with_snapshots: true, now: true }).await?;
     match client.delete_policy(name).await {
         // A concurrent run has deleted it, or somebody has put it to use.
-        Ok(Done {}) | Err(Error::Refused(_)) => Ok(()),
-        Err(error) => Err(error),
+        Err(Error::Refused(refusal)) if !is_own || refusal.kind == "not_found" => Ok(()),
+        deleted => deleted.map(drop),
     }
 }
 
@@ -167,7 +149,10 @@ pub async fn remove_leftovers(client: &Client, status: &ClusterStatus) -> Result
         let Some(mark) = incomplete else { continue };
         match (mark.operation.as_str(), mark.running) {
             (BENCHMARK, Some(false)) => {
-                delete_leftover(client, name, policy.as_deref()).await?;
+                match policy.as_ref() == Some(name) {
+                    true => delete_measurement(client, name, false).await?,
+                    false => delete(client, name, PERMANENTLY).await?,
+                }
                 cleaned.deleted.push(name.clone());
                 continue;
             }

@@ -10,15 +10,14 @@ use clap::Args;
 use clap::builder::RangedU64ValueParser;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use xsan_cluster::error::ClusterError;
 use xsan_env::net::UnixOptions;
 use xsan_env::{descriptors, input};
 use xsan_gateway::nbd::handshake::TlsMode;
 use xsan_gateway::server::{Limits, Server};
 use xsan_gateway::tls::{Tls, server_config};
+use xsan_host::DevOptions;
 use xsan_host::settings::WORKERS_MAX;
-use xsan_host::{DevCluster, DevOptions};
 use xsan_terminal::signals::Signals;
 
 #[derive(Debug, Args)]
@@ -112,17 +111,19 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     let env = start_workers(args.workers.unwrap_or(0))?;
     let mut signals = Signals::new()?;
     let began = env.now();
-    let mut options = DevOptions::new(&args.dir);
-    options.nodes = args.nodes;
-    options.key_file.clone_from(&args.key_file);
-    options.device_bytes = args.device_size;
-    options.block_cache_bytes = args.block_cache.unwrap_or(options.block_cache_bytes);
-    options.memory_budget_bytes = args.memory_budget;
+    let options = DevOptions {
+        dir: args.dir.clone(),
+        nodes: args.nodes,
+        device_bytes: args.device_size,
+        memory_budget_bytes: args.memory_budget,
+        block_cache_bytes: args.block_cache.unwrap_or(0),
+        key_file: args.key_file.clone(),
+    };
     let tls = tls(&args, &env)?;
-    let cluster = Arc::new(DevCluster::open(&env, options).await?);
+    let cluster = xsan_host::dev::open(&env, options).await?;
     drop(env.spawn("memory", xsan_env::allocator::release_regularly(env.clone(), cluster.buffers().clone())));
     let limits = Limits { tcp_multi_conn: args.tcp_multi_conn, ..Limits::default() };
-    let gateway = Server::new(env.clone(), cluster.buffers().clone(), cluster.exports(), limits);
+    let gateway = Server::new(env.clone(), cluster.buffers().clone(), cluster.serving().clone(), limits);
     cluster.set_gateway(gateway.clone());
     let sockets = Sockets {
         dir: args.dir.clone(),
@@ -132,10 +133,10 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
         metrics: args.metrics_listen,
         web: vec![(args.console, None)],
     };
-    let serving = sockets.serve(&env, Arc::<DevCluster>::clone(&cluster), &gateway).await?;
+    let serving = sockets.serve(&env, cluster.clone(), &gateway).await?;
     let link = login::link(&env, serving.admin_socket.clone(), &serving.urls[0]).await;
     let seconds = env.now().since(began).as_secs_f64();
-    let nodes = xsan_api::text::counted(cluster.nodes().len(), "node");
+    let nodes = xsan_api::text::counted(cluster.view().data_nodes().count(), "node");
     output::announce!("xsan: {nodes} ready in {seconds:.2} s ({})", cluster.backend());
     serving.introduce();
     output::announce!("      console  {link}");
@@ -157,6 +158,6 @@ fn tls(args: &DevArgs, env: &xsan_env::Env) -> Result<Tls, Failure> {
     let (certificate, key) = (read(certificate)?, read(key)?);
     let ca = args.tls_client_ca.as_ref().map(read).transpose()?;
     let config = server_config(env, &certificate, &key, ca.as_deref())
-        .map_err(|error| Failure::Usage(format!("TLS: {error}"), None))?;
+        .map_err(|error| Failure::usage(format!("TLS: {error}"), ""))?;
     Ok(Tls::new(TlsMode::Required, config))
 }

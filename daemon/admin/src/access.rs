@@ -1,8 +1,7 @@
 //! NBD clients and grants (docs/design/security.md#grants).
 
 use crate::cluster::Cluster;
-use crate::commit::transact;
-use crate::handler::{Admin, Answer, Routes, done, found, invalid};
+use crate::handler::{Admin, Answer, Routes, found, invalid, revoking};
 use crate::pages::Page;
 use crate::paths::Path;
 use crate::tenants;
@@ -18,7 +17,7 @@ use xsan_api::{
     Caller, ClientInfo, ClusterAccess, CreateClient, DefaultAccess, DefaultGrants, Done, Grant, Grantee,
     IssuedCertificate, RotateClient, SetDefaultAccess, VolumeAccess,
 };
-use xsan_cluster::{ClusterError, Member};
+use xsan_cluster::ClusterError;
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
@@ -41,18 +40,6 @@ pub(super) fn routes() -> Routes {
         .serve(op::remove_default_grant(), remove_default)
 }
 
-fn member(cluster: &dyn Cluster) -> Result<&Member, ClusterError> {
-    cluster.serving().map_or_else(|| invalid("this process does not serve volumes"), |serving| Ok(serving.member()))
-}
-
-/// Returns the outcome of a change that takes access away, once the hosts have closed the connections that it concerns.
-async fn revoked<T>(admin: &Admin, outcome: Result<T, ClusterError>) -> Result<T, ClusterError> {
-    if let (Ok(_), Some(serving)) = (&outcome, admin.cluster.serving()) {
-        Box::pin(serving.confirm_revocation()).await?;
-    }
-    outcome
-}
-
 async fn list_clients(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<Vec<ClientInfo>> {
     let clients = clients::list(&*admin.current_view().await)?.into_iter().filter(|client| caller.sees(&client.name));
     Ok(Json(Page::selected_by(&query)?.of(clients, |client| &client.name)))
@@ -65,18 +52,17 @@ async fn show_client(admin: Admin, Path(name): Path<String>) -> Answer<ClientInf
 async fn create_client(admin: Admin, caller: Caller, Json(request): Json<CreateClient>) -> Answer<IssuedCertificate> {
     let cluster = &*admin.cluster;
     tenants::check_name(&cluster.view(), &caller, &request.name, None)?;
-    xsan_access::ensure_authority(member(cluster)?).await?;
+    xsan_access::ensure_authority(cluster.daemon()?.serving.member()).await?;
     let (id, now) = (cluster.env().random(), cluster.time().millis);
-    let created = transact(cluster, |view, changes| {
+    let created = admin.transact(|view, changes| {
         tenants::of(view, &caller)?.iter().try_for_each(|tenant| tenant.admit_client(view, changes))?;
         clients::create(view, changes, &request, id, now)
     });
-    Ok(Json(created.await?))
+    created.await
 }
 
 async fn delete_client(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    let deleted = transact(&*admin.cluster, |view, changes| clients::delete(view, changes, &name).map(|()| Done {}));
-    done(revoked(&admin, deleted.await).await)
+    revoking(&admin, admin.transact(|view, changes| clients::delete(view, changes, &name).map(|()| Done {}))).await
 }
 
 async fn rotate(
@@ -85,17 +71,15 @@ async fn rotate(
     Json(request): Json<RotateClient>,
 ) -> Answer<IssuedCertificate> {
     let (key, now) = (&request.public_key, admin.cluster.time().millis);
-    Ok(Json(transact(&*admin.cluster, |view, changes| clients::rotate(view, changes, &name, key, now)).await?))
+    admin.transact(|view, changes| clients::rotate(view, changes, &name, key, now)).await
 }
 
 async fn retire(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
-    let retired = transact(&*admin.cluster, |view, changes| clients::revoke(view, changes, &name, 1));
-    Ok(Json(revoked(&admin, retired.await).await?))
+    revoking(&admin, admin.transact(|view, changes| clients::revoke(view, changes, &name, 1))).await
 }
 
 async fn revoke(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
-    let ended = transact(&*admin.cluster, |view, changes| clients::revoke(view, changes, &name, 0));
-    Ok(Json(revoked(&admin, ended.await).await?))
+    revoking(&admin, admin.transact(|view, changes| clients::revoke(view, changes, &name, 0))).await
 }
 
 async fn list_all(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<ClusterAccess> {
@@ -105,7 +89,7 @@ async fn list_all(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) 
 }
 
 async fn set_default(admin: Admin, Json(request): Json<SetDefaultAccess>) -> Answer<Done> {
-    let changed = transact(&*admin.cluster, |view, changes| {
+    let changed = admin.transact(|view, changes| {
         if request.default == DefaultAccess::Allow && view.has_tenants() {
             return invalid(
                 "the default must stay deny while there are tenants, whose clients could open other volumes",
@@ -114,7 +98,7 @@ async fn set_default(admin: Admin, Json(request): Json<SetDefaultAccess>) -> Ans
         grants::set_default(view, changes, request.default);
         Ok(Done {})
     });
-    done(revoked(&admin, changed.await).await)
+    revoking(&admin, changed).await
 }
 
 async fn list(admin: Admin, Path(name): Path<String>) -> Answer<VolumeAccess> {
@@ -133,12 +117,12 @@ fn check_grantee(caller: &Caller, grantee: &Grantee) -> Result<(), ClusterError>
 async fn add(admin: Admin, caller: Caller, Path(name): Path<String>, Json(grant): Json<Grant>) -> Answer<VolumeAccess> {
     check_grantee(&caller, &grant.grantee)?;
     let (mut may_revoke, added) = (grant.read_only, [grant]);
-    let outcome = transact(&*admin.cluster, |view, changes| {
+    let outcome = admin.transact(|view, changes| {
         may_revoke |= !grants::describe(view, &name)?.restricted;
         grants::add(view, changes, &name, &added)
     });
     let outcome = outcome.await;
-    Ok(Json(if may_revoke { revoked(&admin, outcome).await? } else { outcome? }))
+    if may_revoke { revoking(&admin, async { outcome }).await } else { outcome }
 }
 
 async fn remove(
@@ -147,16 +131,15 @@ async fn remove(
     Path(name): Path<String>,
     Json(grantee): Json<Grantee>,
 ) -> Answer<VolumeAccess> {
-    let removed = transact(&*admin.cluster, |view, changes| {
+    let removed = admin.transact(|view, changes| {
         // A tenant may remove any grant of its volume, but must not learn which other clients exist.
         grants::remove(view, changes, &name, &grantee).or_else(|error| check_grantee(&caller, &grantee).and(Err(error)))
     });
-    Ok(Json(revoked(&admin, removed.await).await?))
+    revoking(&admin, removed).await
 }
 
 async fn reset(admin: Admin, Path(name): Path<String>) -> Answer<VolumeAccess> {
-    let removed = transact(&*admin.cluster, |view, changes| grants::reset(view, changes, &name));
-    Ok(Json(revoked(&admin, removed.await).await?))
+    revoking(&admin, admin.transact(|view, changes| grants::reset(view, changes, &name))).await
 }
 
 fn find_target(view: &MetaState, (scope, name): &(Scope, String)) -> Result<Target, ClusterError> {
@@ -176,10 +159,10 @@ async fn add_default(
     Path(path): Path<(Scope, String)>,
     Json(grant): Json<Grant>,
 ) -> Answer<DefaultGrants> {
-    let added = transact(&*admin.cluster, |view, changes| {
+    let added = admin.transact(|view, changes| {
         defaults::set(view, changes, &find_target(view, &path)?, &grant.grantee, Some(grant.read_only))
     });
-    Ok(Json(added.await?))
+    added.await
 }
 
 async fn remove_default(
@@ -187,10 +170,7 @@ async fn remove_default(
     Path(path): Path<(Scope, String)>,
     Json(grantee): Json<Grantee>,
 ) -> Answer<DefaultGrants> {
-    let removed = transact(&*admin.cluster, |view, changes| {
-        defaults::set(view, changes, &find_target(view, &path)?, &grantee, None)
-    });
-    Ok(Json(removed.await?))
+    admin.transact(|view, changes| defaults::set(view, changes, &find_target(view, &path)?, &grantee, None)).await
 }
 
 /// Makes `copy` admit nobody whom `origin` does not admit. Call it before `copy` gets any data.
@@ -198,7 +178,8 @@ pub(crate) async fn restrict_copy(cluster: &dyn Cluster, origin: VolumeId, copy:
     if ![origin, copy].into_iter().any(|volume| grants::has_grants(&cluster.view(), volume)) {
         return Ok(());
     }
-    member(cluster)?.transact(|view, changes| Audience::of(view, origin).limit(view, changes, copy)).await
+    let member = cluster.daemon()?.serving.member();
+    member.transact(|view, changes| Audience::of(view, origin).limit(view, changes, copy)).await
 }
 
 /// Gives the grants of `old` to the volume that replaces it.
@@ -206,5 +187,5 @@ pub(crate) async fn copy_grants(cluster: &dyn Cluster, old: VolumeId, new: Volum
     if ![old, new].into_iter().any(|volume| grants::has_grants(&cluster.view(), volume)) {
         return Ok(());
     }
-    member(cluster)?.transact(|view, changes| grants::copy(view, changes, old, new)).await
+    cluster.daemon()?.serving.member().transact(|view, changes| grants::copy(view, changes, old, new)).await
 }

@@ -1,7 +1,7 @@
 //! API tokens (docs/design/security.md#remote-administration).
 
-use crate::commit::{transact, transact_secret};
-use crate::handler::{Admin, Answer, Routes, done, found, invalid};
+use crate::commit::transact_secret;
+use crate::handler::{Admin, Answer, Routes, found, invalid};
 use crate::pages::Page;
 use crate::paths::Path;
 use axum::Json;
@@ -90,8 +90,7 @@ async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateApiToken
 }
 
 async fn revoke(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    let revoked = transact(&*admin.cluster, |view, changes| tokens::revoke(view, changes, &name).map(|()| Done {}));
-    done(revoked.await)
+    admin.transact(|view, changes| tokens::revoke(view, changes, &name).map(|()| Done {})).await
 }
 
 #[cfg(test)]

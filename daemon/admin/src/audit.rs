@@ -1,6 +1,7 @@
 //! Records requests in the audit log, and serves that log and the history of events (docs/design/security.md#audit-log).
 
-use crate::handler::{Admin, Answer, Routes, invalid};
+use crate::handler::{Admin, Answer, Routes};
+use crate::pages::check_limit;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Query, Request};
@@ -13,12 +14,10 @@ use raft_meta::MetaState;
 use xsan_api::op;
 use xsan_api::operation::Rule;
 use xsan_api::{
-    ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, FORBIDDEN, Origin,
-    PAGE_MAX, Role,
+    ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, FORBIDDEN, Origin, Role,
 };
 use xsan_audit::entries::{LOGIN_PATH, PROTECTED_HOURS};
 use xsan_audit::{Attempt, history, redact};
-use xsan_cluster::ClusterError;
 use xsan_https::routes::admit;
 use xsan_https::{Unauthenticated, response};
 use xsan_types::{ErrorKind, VolumeId};
@@ -27,17 +26,9 @@ pub(super) fn routes() -> Routes {
     Routes::new().serve(op::search_audit_log(), audit).serve(op::search_events(), events)
 }
 
-fn check_limit(limit: Option<usize>) -> Result<(), ClusterError> {
-    match limit {
-        Some(limit) if !(1..=PAGE_MAX).contains(&limit) => invalid(format!("the limit must be from 1 to {PAGE_MAX}")),
-        _ => Ok(()),
-    }
-}
-
 async fn audit(admin: Admin, Query(query): Query<AuditQuery>) -> Answer<AuditPage> {
     check_limit(query.limit)?;
-    let Some(log) = admin.cluster.audit() else { return invalid("this process has no audit log") };
-    let page = log.page(&query).await;
+    let page = admin.cluster.daemon()?.logs.audit.page(&query).await;
     let summary = |request: &String| {
         Some((request.clone(), op::ALL.iter().find(|rule| rule.matches(request))?.summary.to_owned()))
     };
@@ -52,7 +43,7 @@ async fn events(admin: Admin, Query(query): Query<EventQuery>) -> Answer<EventPa
 
 /// Records a permitted change before and after its execution, and every refusal.
 pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Response {
-    let Some(log) = admin.cluster.audit() else { return next.run(request).await };
+    let Ok(log) = admin.cluster.daemon().map(|daemon| &daemon.logs.audit) else { return next.run(request).await };
     let attempt = attempt(&request);
     let known = request.extensions().get::<Caller>().zip(request.extensions().get::<Rule>());
     let is_recorded = |(caller, rule): &(&Caller, &Rule)| {

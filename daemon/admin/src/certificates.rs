@@ -29,9 +29,6 @@ impl Record for Generations {
 
 impl Generations {
     /// The generations of `node` under the CA with this certificate. A record from before a recovery does not count.
-    ///
-    /// # Errors
-    /// The record cannot be decoded.
     pub fn of(view: &MetaState, authority: &str, node: NodeId) -> Result<Self, MetaError> {
         let authority = crc32c(authority.as_bytes()).0;
         let stored = view.record::<Self>(None, &node.0.to_string())?;
@@ -71,8 +68,7 @@ fn describe(view: &MetaState, nodes: impl IntoIterator<Item = NodeId>) -> Answer
 }
 
 async fn list(admin: Admin) -> Answer<Vec<NodeCertificateInfo>> {
-    admin.cluster.catch_up().await;
-    let view = admin.cluster.view();
+    let view = admin.current_view().await;
     describe(&view, view.hosts.nodes.keys().copied())
 }
 
@@ -80,10 +76,10 @@ async fn rotate(admin: Admin, Json(request): Json<RotateCertificates>) -> Answer
     if request.all != request.nodes.is_empty() {
         return invalid("specify either the names of nodes or all nodes");
     }
-    let Some(serving) = admin.cluster.serving() else { return invalid(NO_CERTIFICATES) };
+    let member = admin.serving()?.member();
     crate::commit::begin(&*admin.cluster).await?;
-    let nodes = serving.member().transact(|view, transaction| request_rotation(view, transaction, &request)).await?;
-    describe(&*serving.member().newest_view().await?, nodes)
+    let nodes = member.transact(|view, transaction| request_rotation(view, transaction, &request)).await?;
+    describe(&*member.newest_view().await?, nodes)
 }
 
 /// A pending rotation is not requested a second time.

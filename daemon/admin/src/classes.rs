@@ -12,7 +12,6 @@ use xsan_api::{ClassPlan, NO_CLASS, SetDeviceClass, SetPoolClasses};
 use xsan_cluster::Facts;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
-use xsan_env::blocking::Queue;
 
 /// How long a command waits for nodes to join, and to detect the classes of their disks.
 const DETECTED_WITHIN: Duration = Duration::from_secs(5);
@@ -74,7 +73,7 @@ async fn change(cluster: &dyn Cluster, command: Command, is_dry_run: bool) -> An
         after.apply(&trial)?;
         xsan_control::classes::plan(&facts, &after)
     };
-    let plan = cluster.env().blocking_in(&Queue::named("planning"), plan).await?;
+    let plan = super::handler::plan(cluster, plan).await?;
     if !is_dry_run {
         commit::set(cluster, command).await?;
         cluster.follow_pools().await?;

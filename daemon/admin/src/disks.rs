@@ -1,6 +1,6 @@
 //! The disks of any host. Only that host can open them, so the request is passed on.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, host};
 use crate::handler::{Admin, Answer, Routes, invalid};
 use crate::nodes::find_node;
 use crate::paths::Path;
@@ -32,9 +32,6 @@ xsan_cluster::request!(ScanDisks -> Result<Vec<HostDisk>, ApiError>);
 
 impl ScanDisks {
     /// Scans this host.
-    ///
-    /// # Errors
-    /// The kernel's list cannot be read.
     pub async fn serve(self, cluster: &dyn Cluster) -> Result<Vec<HostDisk>, ApiError> {
         let disks = xsan_storage::disks::scan::scan(cluster.env(), Some(cluster.view().cluster)).await?;
         let disks = disks.into_iter().map(|disk| HostDisk {
@@ -69,7 +66,7 @@ impl AddDisk {
         match node.filter(|node| cluster.own_node().is_some_and(|own| own != *node)) {
             Some(_) if self.path.is_relative() => invalid("the path of another host's disk must be absolute"),
             Some(node) => Ok(call(cluster, node, &self, ADD_TIMEOUT).await??),
-            None => cluster.add_device(self.path, self.accepts_copy).await,
+            None => Box::pin(host(cluster.daemon()?)?.devices.add(&self.path, self.accepts_copy)).await,
         }
     }
 }

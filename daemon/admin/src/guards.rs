@@ -3,11 +3,11 @@
 use crate::handler::{Admin, Refusal, detached, invalid};
 use crate::lease::leased;
 use crate::paths::Path;
+use axum::Extension;
 use axum::extract::{FromRequestParts, Request};
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::MethodRouter;
-use axum::{Extension, Json};
 use serde_json::Value;
 use xsan_api::client::ADMISSIONS_HEADER;
 use xsan_api::operation::{Guard, Rule};
@@ -40,11 +40,10 @@ async fn run(guard: Guard, admin: Admin, request: Request, next: Next) -> Result
             expected.check(&cluster.view())?;
             Ok(expected.apply_to(response).await)
         };
-        Ok::<_, Refusal>(Json(leased(&*cluster, handled).await?))
+        Ok(leased(&*cluster, handled).await?)
     };
-    let Json(response) = match guard {
-        Guard::Caller => execution.await?,
-        Guard::Clients => detached(admin, execution).await?,
-    };
-    Ok(response)
+    match guard {
+        Guard::Caller => execution.await,
+        Guard::Clients => detached(admin, execution).await,
+    }
 }

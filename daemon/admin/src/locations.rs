@@ -4,13 +4,11 @@ use crate::handler::{Admin, Answer, Routes, find_volume};
 use crate::paths::Path;
 use axum::Json;
 use futures::future::join_all;
-use lsm_block::store::SegmentStore;
 use std::time::Duration;
 use xsan_api::op;
 use xsan_api::{DataLocation, Endpoint, NBD_PORT};
 use xsan_cluster::PoolAccess;
 use xsan_cluster::maps::node_name;
-use xsan_types::{DeviceId, VolumeId};
 
 /// How long each device may list shards.
 const COUNT_FOR: Duration = Duration::from_secs(1);
@@ -19,28 +17,26 @@ pub(super) fn routes() -> Routes {
     Routes::new().serve(op::list_locations(), locations).serve(op::list_endpoints(), endpoints)
 }
 
-/// Adds up the shards on a device. Returns whether it has seen all.
-async fn count(store: &dyn SegmentStore, device: DeviceId, volume: VolumeId, bytes: &mut u64) -> bool {
-    let mut after = None;
-    while let Ok(shards) = store.list(device, volume, after).await {
-        let Some(last) = shards.last() else { return true };
-        after = Some(last.shard);
-        *bytes = shards.iter().fold(*bytes, |sum, held| sum.saturating_add(held.bytes));
-    }
-    false
-}
-
 async fn locations(admin: Admin, Path(name): Path<String>) -> Answer<Vec<DataLocation>> {
     let (view, env) = (&admin.cluster.view(), admin.cluster.env());
     let volume = find_volume(view, &name)?;
-    let pool = &admin.cluster.volume_manager().and_then(|volumes| PoolAccess::pool(volumes, volume.pool));
+    let pool = &PoolAccess::pool(admin.serving()?.volumes(), volume.pool);
     let mut counts = Vec::new();
     for device in view.devices.values() {
         let journal = volume.register().set.iter().flat_map(|set| &set.members).any(|it| it.device == device.id);
         counts.push(async move {
             let (mut bytes, mut complete) = (0, false);
             if let Some(pool) = pool {
-                complete = env.timeout(COUNT_FOR, count(&**pool, device.id, volume.id, &mut bytes)).await == Some(true);
+                let count = async {
+                    let mut after = None;
+                    while let Ok(shards) = pool.list(device.id, volume.id, after).await {
+                        let Some(last) = shards.last() else { return true };
+                        after = Some(last.shard);
+                        bytes = shards.iter().map(|held| held.bytes).fold(bytes, u64::saturating_add);
+                    }
+                    false
+                };
+                complete = env.timeout(COUNT_FOR, count).await == Some(true);
             }
             DataLocation { device: device.id.to_string(), node: node_name(view, device.node), bytes, complete, journal }
         });

@@ -1,7 +1,6 @@
 //! Targets of notifications, and muted problems (docs/design/notifications.md).
 
-use crate::commit::transact;
-use crate::handler::{Admin, Answer, Routes, done, invalid};
+use crate::handler::{Admin, Answer, Routes};
 use crate::paths::Path;
 use axum::Json;
 use xsan_api::op;
@@ -26,11 +25,11 @@ async fn list(admin: Admin) -> Answer<Vec<NotificationTargetInfo>> {
 
 async fn add(admin: Admin, Json(request): Json<CreateNotificationTarget>) -> Answer<NotificationTargetInfo> {
     let id = admin.cluster.env().random();
-    Ok(Json(transact(&*admin.cluster, |view, records| settings::add(view, records, &request, id)).await?))
+    admin.transact(|view, records| settings::add(view, records, &request, id)).await
 }
 
 async fn remove(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(transact(&*admin.cluster, |view, records| settings::remove(view, records, &name).map(|()| Done {})).await)
+    admin.transact(|view, records| settings::remove(view, records, &name).map(|()| Done {})).await
 }
 
 async fn test(
@@ -38,8 +37,7 @@ async fn test(
     Path(name): Path<String>,
     Json(request): Json<TestNotification>,
 ) -> Answer<Vec<NotificationTest>> {
-    let Some(notifier) = admin.cluster.notifier() else { return invalid("this process sends no notifications") };
-    Ok(Json(notifier.test(&name, request.all_hosts).await?))
+    Ok(Json(admin.cluster.daemon()?.notifier.test(&name, request.all_hosts).await?))
 }
 
 async fn list_mutes(admin: Admin) -> Answer<Vec<MuteInfo>> {
@@ -48,5 +46,5 @@ async fn list_mutes(admin: Admin) -> Answer<Vec<MuteInfo>> {
 
 async fn mute(admin: Admin, Json(request): Json<MuteProblem>) -> Answer<MuteInfo> {
     let now_millis = admin.cluster.time().millis;
-    Ok(Json(transact(&*admin.cluster, |view, records| Ok(settings::mute(view, records, &request, now_millis)?)).await?))
+    admin.transact(|view, records| Ok(settings::mute(view, records, &request, now_millis)?)).await
 }

@@ -28,8 +28,7 @@ pub(super) fn find_target(view: &MetaState, scope: Scope, name: &str) -> Result<
 }
 
 async fn list(admin: Admin, Path((scope, name)): Path<(Scope, String)>) -> Answer<Vec<OptionInfo>> {
-    admin.cluster.catch_up().await;
-    let view = admin.cluster.view();
+    let view = admin.current_view().await;
     let target = find_target(&view, scope, &name)?;
     let info = |option: &Definition| {
         let number = view.option(target.clone(), option.tag);
@@ -116,7 +115,7 @@ pub(super) async fn set(cluster: &dyn Cluster, target: Target, mut changes: Chan
     }
     if let Some(volume) = unshared {
         // A client keeps its right to write until its connection ends.
-        cluster.reconnect_clients(volume.name.to_string()).await?;
+        Box::pin(cluster.daemon()?.serving.reconnect_clients(volume.name.as_str())).await?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Storage policies and IOPS reservations (docs/design/scheduling.md).
 
-use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, found, invalid};
-use super::{creation, options, redundancy};
+use super::handler::{Admin, Answer, Routes, done, find_policy, find_pool, find_volume, found, invalid};
+use super::{options, redundancy};
 use crate::pages::Page;
 use crate::paths::Path;
 use axum::Json;
@@ -14,7 +14,7 @@ use raft_meta::{Creation, MetaState, Name, NewObject, PolicyCommand, Terms};
 use xsan_api::PageQuery;
 use xsan_api::op;
 use xsan_api::{ChangePolicy, Done, command};
-pub use xsan_api::{CreatePolicy, NO_TERM, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
+use xsan_api::{CreatePolicy, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
 use xsan_cluster::error::ClusterError;
 
 /// More than any cluster does, and far from where sums overflow.
@@ -105,11 +105,8 @@ async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Polic
     options::check_supported(&*admin.cluster, &changes).await?;
     let new = Creation { name, object: NewObject::Policy(terms), options: changes };
     let response = named(&crate::commit::preview(&view, &new.clone().into())?, &request.name)?;
-    detached(admin.clone(), async move {
-        creation::create_with(&*admin.cluster, &new, raft_meta::Transaction::default(), &response.0).await?;
-        Ok(response)
-    })
-    .await
+    crate::commit::commit(&*admin.cluster, new, &response.0).await?;
+    Ok(response)
 }
 
 async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangePolicy>) -> Answer<Done> {

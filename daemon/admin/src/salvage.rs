@@ -9,15 +9,16 @@ use lsm_block::VolumeError;
 use lsm_block::volume::salvage::{DoubtfulRanges, Salvage, SalvageProgress};
 use raft_meta::{Command, MetaState, PinId, SafeguardCommand, Volume};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 use xsan_api::op;
 use xsan_api::{ClearQuery, UnreadableQuery};
 use xsan_api::{Done, LostData, LostRange, Unreadable};
-pub use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
+use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_control::health::suspects::{doubt, salvage_first};
+use xsan_env::Mutex;
 use xsan_serving::data_loss::KnownLoss;
 use xsan_types::{CheckpointRef, VolumeId};
 
@@ -27,29 +28,21 @@ const VERSIONS_MAX: u64 = 4 << 20;
 const RUNNING_MAX: usize = 4;
 
 /// The salvages of this process, by target. One has ended when its sender is dropped.
-#[derive(Clone, Default)]
-struct Running(Arc<Mutex<BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>>>);
+type Running = Arc<Mutex<BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>>>;
 
-impl Running {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>> {
-        let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        running.retain(|_, progress| progress.has_changed().is_ok());
-        running
+fn begin(running: &Running, target: &Volume) -> Result<watch::Sender<SalvageProgress>, ClusterError> {
+    let mut running = running.lock();
+    running.retain(|_, progress| progress.has_changed().is_ok());
+    if running.contains_key(&target.id) {
+        return invalid(format!("another salvage is already writing to volume {}", target.name));
     }
-
-    fn begin(&self, target: &Volume) -> Result<watch::Sender<SalvageProgress>, ClusterError> {
-        let mut running = self.lock();
-        if running.contains_key(&target.id) {
-            return invalid(format!("another salvage is already writing to volume {}", target.name));
-        }
-        if running.len() >= RUNNING_MAX {
-            let text = format!("{RUNNING_MAX} salvages are already running on this host");
-            return unavailable(text, "wait for one to finish, or use another host");
-        }
-        let (sender, receiver) = watch::channel(SalvageProgress::default());
-        running.insert(target.id, receiver);
-        Ok(sender)
+    if running.len() >= RUNNING_MAX {
+        let text = format!("{RUNNING_MAX} salvages are already running on this host");
+        return unavailable(text, "wait for one to finish, or use another host");
     }
+    let (sender, receiver) = watch::channel(SalvageProgress::default());
+    running.insert(target.id, receiver);
+    Ok(sender)
 }
 
 pub(super) fn routes() -> Routes {
@@ -65,7 +58,7 @@ pub(super) fn routes() -> Routes {
 
 /// What of a volume is lost. If it does not open, that is all of it, and the reason is returned too.
 async fn lost(cluster: &dyn Cluster, name: &str) -> Result<(KnownLoss, Option<String>), ClusterError> {
-    match cluster.lost(name.to_owned()).await {
+    match cluster.daemon()?.serving.lost(name).await {
         Err(ClusterError::Lost { why, .. }) => {
             let ranges = std::iter::once(0..find_volume(&cluster.view(), name)?.register().size).collect();
             let why = format!("volume {name} cannot be opened: {why}");
@@ -98,7 +91,7 @@ async fn lost_data(admin: Admin, Path(name): Path<String>) -> Answer<LostData> {
 
 /// Reads a volume for a moment. If it does not open, all the rest of it is unreadable.
 async fn unreadable(admin: Admin, Path(name): Path<String>, query: Query<UnreadableQuery>) -> Answer<Unreadable> {
-    match admin.cluster.unreadable(name.clone(), query.from).await {
+    match admin.serving()?.unreadable(&name, query.from).await {
         Err(ClusterError::Lost { .. }) => {
             let size = find_volume(&admin.cluster.view(), &name)?.register().size;
             let ranges = (query.from < size).then(|| LostRange::from(query.from..size));
@@ -120,7 +113,7 @@ async fn clear_suspect(admin: Admin, Path(name): Path<String>, Query(query): Que
 
 async fn status(admin: Admin, running: Extension<Running>, Path(name): Path<String>) -> Answer<SalvageStatus> {
     let target = find_volume(&admin.cluster.view(), &name)?.id;
-    let progress = running.lock().get(&target).map(|progress| *progress.borrow());
+    let progress = running.lock().get(&target).filter(|it| it.has_changed().is_ok()).map(|it| *it.borrow());
     let SalvageProgress { is_copying, done_bytes, total_bytes } = progress
         .ok_or_else(|| ClusterError::Invalid(format!("no salvage is writing to volume {name} on this host")))?;
     let phase = if is_copying { "copying" } else { "scanning" };
@@ -139,11 +132,10 @@ async fn salvage(
     if source.id == target.id {
         return invalid("a volume cannot be salvaged into itself");
     }
-    let progress = running.begin(target)?;
+    let progress = begin(&running, target)?;
     let salvage = prepare(cluster, &view, source, target).await?;
-    crate::lease::leased(cluster, cluster.attach(name.clone())).await?;
-    let attached = cluster.volume_manager().and_then(|volumes| volumes.serving(target.id));
-    let attached = attached.ok_or(VolumeError::Closed)?;
+    crate::lease::leased(cluster, admin.serving()?.attach(&name)).await?;
+    let attached = admin.serving()?.volumes().serving(target.id).ok_or(VolumeError::Closed)?;
     if attached.volume.live_bytes() > 0 {
         return invalid(format!("volume {name} is not empty"));
     }
@@ -177,7 +169,7 @@ async fn prepare(
     source: &Volume,
     target: &Volume,
 ) -> Result<Salvage, ClusterError> {
-    let facts = cluster.facts().await;
+    let (serving, facts) = (&cluster.daemon()?.serving, cluster.facts().await);
     // A client that reconnects could change the source, unless that cannot be opened.
     let mut findings = facts.reports().flat_map(|report| &report.findings).filter(|found| found.volume == source.id);
     let is_lost = findings.any(|found| found.fault.as_ref().is_some_and(|fault| fault.is_lost));
@@ -185,7 +177,7 @@ async fn prepare(
     // The only client of an incomplete target is the command that requested the salvage.
     for volume in std::iter::once(source).chain(view.incomplete(target.id).is_none().then_some(target)) {
         if volume.id != source.id || !is_closed {
-            super::clients::refuse_disconnected(cluster, volume).await?;
+            serving.refuse_disconnected(volume).await?;
         }
         if let clients @ 1.. = facts.connections(volume.id) {
             let text = format!(
@@ -196,20 +188,18 @@ async fn prepare(
             return invalid(text);
         }
     }
-    let volumes =
-        cluster.volume_manager().ok_or_else(|| ClusterError::Invalid("this process does not serve volumes".into()))?;
     // The journal of an owner cannot be read without fencing it. A source without one is not opened: that would free data.
     let is_served = facts.volume(source.id).is_some_and(|report| report.state == "serving");
     let checkpoint = || async {
-        match volumes.serving(source.id) {
+        match serving.volumes().serving(source.id) {
             Some(attached) => attached.volume.prepare_close().await.is_ok(),
-            None => cluster.checkpoint_elsewhere(source.id).await,
+            None => serving.checkpoint_elsewhere(source.id).await,
         }
     };
     // The first answer may be that of a checkpoint that was already under way.
     let is_checkpointed = is_served && checkpoint().await && checkpoint().await;
     Ok(Salvage {
-        source: volumes.config_of(source)?,
+        source: serving.volumes().config_of(source)?,
         origin: origin_of(view, source.id),
         is_checkpointed,
         is_suspect: view.suspicion(source.id).is_some(),

@@ -1,6 +1,7 @@
 //! The routes that consoles poll. Their requests share what is fetched from other hosts (docs/design/management.md#telemetry).
 
-use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_device, find_pool, find_volume, invalid};
+use crate::cluster::Daemon;
+use crate::handler::{Admin, Answer, Routes, detached, find_device, find_pool, find_volume, invalid, plan};
 use crate::nodes::find_node;
 use crate::paths::Path;
 use crate::{clients, policies, pools, snapshots, status, trash};
@@ -12,15 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::op;
 use xsan_api::{
-    Caller, Explanation, FailureDomain, Feasibility, History, LibvirtDisk, NodeStatus, Outlook, Overview, PoolStatus,
-    Schemes, TrashedVolume, VolumeActivity, VolumeBackups,
+    Caller, Explanation, Feasibility, History, LibvirtDisk, NodeStatus, Outlook, Overview, PoolStatus, Schemes,
+    TrashedVolume, VolumeActivity, VolumeBackups,
 };
 use xsan_api::{HistoryQuery, SchemesQuery, WhatIfQuery};
 use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_cluster::{ClusterError, Facts};
-use xsan_env::blocking::Queue;
+use xsan_telemetry::Subject;
 use xsan_telemetry::snapshot::Snapshot;
-use xsan_telemetry::{Subject, Telemetry};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -46,10 +46,6 @@ pub(super) fn note_change(admin: &Admin) {
     admin.cluster.telemetry().inspect(|telemetry| telemetry.note_change());
 }
 
-fn telemetry(admin: &Admin) -> Result<&Telemetry, Refusal> {
-    admin.cluster.telemetry().map_or_else(|| invalid("this process records no telemetry"), Ok)
-}
-
 pub(super) async fn snapshot(admin: &Admin) -> Arc<Snapshot> {
     let cluster = &*admin.cluster;
     let fetch = |previous: Option<Arc<Snapshot>>| async move {
@@ -72,7 +68,7 @@ async fn snapshot_with<T: PartialEq>(admin: &Admin, find: impl Fn(&MetaState) ->
     if find(&shared.facts.view) == find(&admin.cluster.view()) {
         return shared;
     }
-    admin.cluster.telemetry().inspect(|telemetry| telemetry.note_change());
+    note_change(admin);
     snapshot(admin).await
 }
 
@@ -109,7 +105,7 @@ async fn feasibility(
 ) -> Answer<Feasibility> {
     let snapshot = snapshot(admin).await;
     let refusal = move || check(&snapshot.facts).err().map(Into::into);
-    Ok(Json(Feasibility { refusal: admin.cluster.env().blocking_in(&Queue::named("planning"), refusal).await }))
+    Ok(Json(Feasibility { refusal: plan(&*admin.cluster, refusal).await }))
 }
 
 async fn can_drain(admin: Admin, Path(name): Path<String>) -> Answer<Feasibility> {
@@ -126,14 +122,7 @@ async fn what_if(admin: Admin, Query(query): Query<WhatIfQuery>) -> Answer<Outlo
     let names = query.lose.split(',').filter(|name| !name.is_empty());
     let lost: BTreeSet<_> = names.map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
     let snapshot = snapshot(&admin).await;
-    // Placing the pools of a large cluster would delay the heartbeats of this thread.
-    Ok(Json(
-        admin
-            .cluster
-            .env()
-            .blocking_in(&Queue::named("planning"), move || xsan_control::what_if::outlook(&snapshot.facts, &lost))
-            .await,
-    ))
+    Ok(Json(plan(&*admin.cluster, move || xsan_control::what_if::outlook(&snapshot.facts, &lost)).await))
 }
 
 async fn list_trash(admin: Admin) -> Answer<Vec<TrashedVolume>> {
@@ -142,7 +131,7 @@ async fn list_trash(admin: Admin) -> Answer<Vec<TrashedVolume>> {
 }
 
 async fn history_of(admin: &Admin, subject: Option<Subject>, query: HistoryQuery) -> Answer<History> {
-    Ok(Json(History::clone(&*telemetry(admin)?.history_of(subject, query.range).await)))
+    Ok(Json(History::clone(&*admin.cluster.daemon()?.telemetry.history_of(subject, query.range).await)))
 }
 
 async fn history(admin: Admin, Query(query): Query<HistoryQuery>) -> Answer<History> {
@@ -162,9 +151,7 @@ async fn node_history(admin: Admin, Path(name): Path<String>, Query(query): Quer
 }
 
 async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain, class }): Query<SchemesQuery>) -> Answer<Schemes> {
-    if failure_domain == Some(FailureDomain::Device) {
-        return invalid("the failure domain of a pool must be node, host, rack or zone");
-    }
+    pools::check_domain(failure_domain)?;
     let snapshot = snapshot(&admin).await;
     let class = crate::classes::of_pool(class.as_deref())?;
     let view = &snapshot.facts.view;
@@ -176,7 +163,7 @@ async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain, class }): Qu
     let compare = move || {
         xsan_control::schemes::compare_in(&snapshot.facts, failure_domain, class.as_ref(), pools::default_scheme)
     };
-    Ok(Json(admin.cluster.env().blocking_in(&Queue::named("planning"), compare).await))
+    Ok(Json(plan(&*admin.cluster, compare).await))
 }
 
 async fn activity(admin: Admin, Path(name): Path<String>) -> Answer<VolumeActivity> {
@@ -196,8 +183,7 @@ async fn backups(admin: Admin, Path(name): Path<String>) -> Answer<VolumeBackups
     let volume = find_volume(&view, &name)?.id;
     // The listing serves the next request if this client does not wait for it.
     detached(admin.clone(), async move {
-        let (telemetry, mut found) = (telemetry(&admin)?, VolumeBackups::default());
-        let Some(scheduler) = admin.cluster.scheduler() else { return invalid("this process does not run backups") };
+        let (Daemon { telemetry, scheduler, .. }, mut found) = (admin.cluster.daemon()?, VolumeBackups::default());
         let schedules: Vec<_> =
             view.backup_schedules.values().filter(|it| scheduled_volumes(&view, it).contains(&volume)).collect();
         for schedule in schedules {

@@ -1,6 +1,6 @@
 //! Creating, changing and attaching volumes. Deleting is in `trash`.
 
-use super::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid, require};
+use super::handler::{Admin, Answer, Routes, done, find_volume, invalid, require};
 use super::{clients, jobs, options, tenants, trash};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume, volume_bytes};
@@ -8,10 +8,8 @@ use crate::{commit, lease};
 use axum::Json;
 use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, SPACE_RESERVATION, Tag, Target};
 use raft_meta::{
-    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, MetaState, Name, NewObject, ServiceAddress,
-    Term,
+    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, Name, NewObject, ServiceAddress, Term,
 };
-use std::sync::Arc;
 use xsan_access::defaults::Content;
 use xsan_api::op;
 use xsan_api::socket_alias::nbd_socket;
@@ -103,7 +101,6 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     let place = request.address.as_ref().and_then(|asked| service_address(asked).transpose()).transpose()?;
     if let Some(place) = place.as_ref().filter(|_| is_new) {
         admin.cluster.check_address(request.name.clone(), place.clone()).await?;
-        refuse_taken(&admin, place)?;
     }
     // A restore connects by name and token, so it would write its backup to a volume that has taken both.
     if request.incomplete.as_ref().is_some_and(|mark| crate::jobs::has_token(&view, mark.token)) {
@@ -111,19 +108,10 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     }
     let mark = request.incomplete.map(|asked| super::incomplete::requested(&admin, asked)).transpose()?;
     let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
-    let (cluster, creation) = (Arc::clone(&admin.cluster), Creation { name, object, options: changes });
-    detached(admin, async move {
-        let grants = request.address.map(|asked| asked.grants).unwrap_or_default();
-        let new = NewVolume { creation, content, grants, backup: None, labels: request.labels };
-        Ok(Json(new.create(&*cluster).await?))
-    })
-    .await
-}
-
-/// Refuses a name that is in use. The metadata catches a concurrent request.
-fn refuse_known(view: &MetaState, name: &Name) -> Result<(), ClusterError> {
-    let known = view.volume_named(name.as_str());
-    known.map_or(Ok(()), |_| Err(ClusterError::VolumeExists(name.to_string())))
+    let creation = Creation { name, object, options: changes };
+    let grants = request.address.map(|asked| asked.grants).unwrap_or_default();
+    let new = NewVolume { creation, content, grants, backup: None, labels: request.labels };
+    Ok(Json(new.create(&*admin.cluster).await?))
 }
 
 /// Parses the address of a request.
@@ -136,13 +124,6 @@ fn service_address(asked: &SetAddress) -> Result<Option<ServiceAddress>, Cluster
         return invalid(text);
     }
     Ok(Some(place))
-}
-
-/// Refuses an address that is in use, before a volume is created for it. The metadata catches a concurrent request.
-fn refuse_taken(admin: &Admin, place: &ServiceAddress) -> Result<(), ClusterError> {
-    let view = admin.cluster.view();
-    let taken = view.addresses.iter().find(|(_, record)| record.place.address == place.address);
-    taken.map_or(Ok(()), |(volume, _)| Err(MetaError::AddressTaken(*volume).into()))
 }
 
 async fn set_address(admin: Admin, Path(name): Path<String>, Json(request): Json<SetAddress>) -> Answer<Done> {
@@ -253,10 +234,12 @@ async fn change_volume(
             }
             return Err(error.into());
         }
-        if size < old {
-            clients::refuse_disconnected(&*admin.cluster, volume).await?;
+        if let Some(serving) = admin.cluster.serving().filter(|_| size < old) {
+            serving.refuse_disconnected(volume).await?;
         }
-        let resized = admin.cluster.change_size(name.clone(), ChangeSize { volume: id, size, only_grows: size >= old });
+        let resized = Box::pin(async {
+            admin.serving()?.change_size(&name, ChangeSize { volume: id, size, only_grows: size >= old }).await
+        });
         let resized = async {
             if size >= old {
                 return resized.await;
@@ -280,7 +263,8 @@ async fn change_volume(
     };
     let rename = async {
         let new_name: Name = new.parse()?;
-        refuse_known(&view, &new_name)?;
+        // The metadata catches a concurrent request.
+        view.volume_named(new).is_none().ok_or_else(|| ClusterError::VolumeExists(new.clone()))?;
         resize.await?;
         let rename = Command::RenameVolume { volume: id, name: new_name };
         clients::commit_unless_opened(&*admin.cluster, id, rename, &Done {}).await?;
@@ -292,21 +276,22 @@ async fn change_volume(
 }
 
 async fn attach_volume(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    let cluster = &*admin.cluster;
-    let Some(serving) = cluster.serving() else { return done(cluster.attach(name).await) };
-    done(serving.attach_if(&name, || lease::check_awaited(cluster).is_ok()).await)
+    done(admin.serving()?.attach_if(&name, || lease::check_awaited(&*admin.cluster).is_ok()).await)
 }
 
 async fn stand_by(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(admin.cluster.stand_by(name).await)
+    if admin.cluster.own_node().is_none() {
+        return invalid("all nodes run in one process, so a live migration does not need to move the volume");
+    }
+    done(admin.serving()?.stand_by(&name).await)
 }
 
 async fn end_standby(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
-    admin.cluster.serving().inspect(|serving| serving.end_standby(volume));
+    admin.serving()?.end_standby(volume);
     Ok(Json(Done {}))
 }
 
 async fn reconnect_clients(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(admin.cluster.reconnect_all_clients(name).await)
+    done(admin.serving()?.reconnect_all_clients(&name).await)
 }

@@ -454,7 +454,7 @@ impl ClusterError {
             Self::Volume(error) => error.kind(),
             Self::Register(error) => error.kind(),
             Self::Store(error) => error.kind(),
-            Self::Pool(error) => error.kind(),
+            Self::Pool(_) => ErrorKind::Invalid,
             Self::Disk(source) | Self::Io { source, .. } => xsan_env::error::kind(source),
         }
     }

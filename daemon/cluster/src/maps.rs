@@ -3,11 +3,11 @@
 use crate::peers::Peers;
 use crate::revisions::{Observation, Tracker};
 use lsm_block::store::Revisions;
-use raft_meta::format::{SAFEGUARDS_SINCE, SCALE_SINCE};
 use raft_meta::{Classes, Pool};
 use raft_meta::{MetaState, Name, Node, NodeState, UnprotectedWrites};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use xsan_env::Mutex;
 use xsan_placement::{DeviceState, FailureDomain};
 use xsan_pool::{DeviceView, PoolView, StandIns};
 use xsan_types::{DeviceId, Incarnation, NodeId, PoolId, ShardId};
@@ -44,17 +44,17 @@ impl Maps {
 
     /// The incarnation under which this process first saw a device.
     pub fn first_seen(&self, device: DeviceId) -> Option<Incarnation> {
-        self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).get(&device).copied()
+        self.first_seen.lock().get(&device).copied()
     }
 
     /// The incarnation under which this process last saw a device.
     pub fn last_seen(&self, device: DeviceId) -> Option<Incarnation> {
-        Some(self.statuses.lock().unwrap_or_else(PoisonError::into_inner).get(&device)?.incarnation)
+        Some(self.statuses.lock().get(&device)?.incarnation)
     }
 
     /// Whether all nodes announce the changes of their devices (docs/design/hosts.md#reports). Otherwise they must be polled.
-    pub fn nodes_announce(&self, view: &MetaState) -> bool {
-        self.peers.own().is_some() && view.version() >= SCALE_SINCE
+    pub fn nodes_announce(&self) -> bool {
+        self.peers.own().is_some()
     }
 
     fn is_online(&self, node: &Node, device: DeviceId, absent: &BTreeSet<DeviceId>) -> bool {
@@ -63,14 +63,14 @@ impl Maps {
 
     /// Brings the revisions up to date, for the maps that are built next. `None`: they are newer than `view`.
     pub fn revise(&self, view: &MetaState) -> Option<Arc<Revisions>> {
-        let statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
-        let absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let statuses = self.statuses.lock();
+        let absent = self.absent.lock();
+        let mut tracker = self.tracker.lock();
         if view.epoch < tracker.revisions().epoch {
             return None;
         }
         let is_short = |device| statuses.get(device).is_some_and(|status| status.need() > 0.0 || !status.has_room());
-        let has_free_space = self.nodes_announce(view) && !view.devices.keys().any(is_short);
+        let has_free_space = self.nodes_announce() && !view.devices.keys().any(is_short);
         tracker.update(view, self.peers.own(), has_free_space, |device, node| Observation {
             is_online: self.is_online(node, device, &absent),
             has_failed: statuses.get(&device).is_some_and(|status| status.failed),
@@ -81,8 +81,8 @@ impl Maps {
 
     /// The map of one pool.
     pub fn pool_view(&self, view: &MetaState, pool: &raft_meta::Pool) -> Arc<PoolView> {
-        let statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
-        let absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        let statuses = self.statuses.lock();
+        let absent = self.absent.lock();
         let mut devices = BTreeMap::new();
         for device in view.devices.values().filter(|device| !view.is_given_up(device.id)) {
             let Some(node) = view.node(device.node) else { continue };
@@ -100,7 +100,7 @@ impl Maps {
             devices.insert(device.id, seen);
         }
         let table = pool.places().positions.clone();
-        let revisions = Arc::clone(self.tracker.lock().unwrap_or_else(PoisonError::into_inner).revisions());
+        let revisions = Arc::clone(self.tracker.lock().revisions());
         let (Classes { data, journal }, ids) = (view.classes_of(pool.id), || view.devices.keys().copied());
         let zone_of = |node| view.node(node).and_then(|node| node.zone.as_ref());
         let own_zone = self.peers.own().and_then(zone_of);
@@ -118,8 +118,8 @@ impl Maps {
             index_pool: view.index_pool(pool.id),
             epoch: view.epoch,
             table,
-            before: places_before(view, pool),
-            given_up: given_up(view, pool),
+            before: former_holders(view, pool),
+            given_up: lost_positions(view, pool),
             lost: &view.lost_devices | &view.removed_devices,
             devices,
             stand_ins: stand_ins(view, pool.id),
@@ -129,14 +129,14 @@ impl Maps {
 
     /// Asks every node that should answer for its devices.
     pub async fn ask(&self, view: &MetaState) {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.current.lock().clear();
         self.ask_changed(view).await;
     }
 
     /// The devices of a node have changed; by default those of this process.
     pub fn outdate(&self, node: Option<NodeId>) {
         if let Some(node) = node.or_else(|| self.peers.own()) {
-            self.current.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
+            self.current.lock().remove(&node);
         }
     }
 
@@ -154,8 +154,7 @@ impl Maps {
             nodes.entry(device.node).and_modify(|node| node.devices.push(device.id));
         }
         // Recorded before the calls, so that an announcement during one of them is not lost.
-        let before =
-            std::mem::replace(&mut *self.current.lock().unwrap_or_else(PoisonError::into_inner), nodes.clone());
+        let before = std::mem::replace(&mut *self.current.lock(), nodes.clone());
         nodes.retain(|node, situation| before.get(node) != Some(situation));
         let asked = nodes.into_keys().map(|node| {
             let answer = self.peers.storage_of(node).devices();
@@ -180,11 +179,11 @@ impl Maps {
 
     /// Whether a node that answers does not serve all its devices.
     pub fn lacks_devices(&self) -> bool {
-        !self.absent.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        !self.absent.lock().is_empty()
     }
 
     fn note_absent(&self, view: &MetaState, node: NodeId, served: &[DeviceStatus]) {
-        let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut absent = self.absent.lock();
         absent.retain(|device| view.devices.contains_key(device));
         for device in view.devices_of(node) {
             if served.iter().any(|status| status.device == device.id) {
@@ -197,13 +196,9 @@ impl Maps {
     }
 
     fn learn(&self, node: NodeId, devices: Vec<DeviceStatus>) {
-        let mut statuses = self.statuses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut statuses = self.statuses.lock();
         for status in devices {
-            self.first_seen
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .entry(status.device)
-                .or_insert(status.incarnation);
+            self.first_seen.lock().entry(status.device).or_insert(status.incarnation);
             let before = statuses.insert(status.device, status);
             if before.is_some_and(|before| before.incarnation != status.incarnation) {
                 self.peers.renew(node);
@@ -212,10 +207,9 @@ impl Maps {
     }
 }
 
-/// Whether a pool writes stand-ins: not before every host can read them.
+/// Whether the writes of a pool wait for space for their stand-ins.
 pub fn stand_ins(view: &MetaState, pool: PoolId) -> StandIns {
     match view.unprotected_writes(pool) {
-        _ if view.version() < SAFEGUARDS_SINCE => StandIns::Off,
         UnprotectedWrites::Allow => StandIns::IfSpace,
         UnprotectedWrites::Wait => StandIns::Required,
     }
@@ -242,7 +236,7 @@ pub fn stand_in_successor(view: &MetaState, holder: DeviceId, shard: ShardId) ->
 }
 
 /// See [`PoolView::given_up`].
-fn given_up(view: &MetaState, pool: &raft_meta::Pool) -> BTreeSet<(u32, usize)> {
+fn lost_positions(view: &MetaState, pool: &raft_meta::Pool) -> BTreeSet<(u32, usize)> {
     let mut positions = BTreeSet::new();
     // The present table, too: a disk is given up some seconds before its move is planned.
     let before = view.tables_before(pool).into_iter().map(|table| &table.positions);
@@ -272,7 +266,7 @@ pub fn domain(node: &Node, device: DeviceId, level: FailureDomain) -> String {
 }
 
 /// The holders of a moving pool besides its targets, without devices that are marked lost.
-pub fn places_before(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<DeviceId>>>> {
+fn former_holders(view: &MetaState, pool: &Pool) -> Vec<Vec<Vec<Option<DeviceId>>>> {
     let still_there = |device: &Option<DeviceId>| device.filter(|device| !view.is_given_up(*device));
     let group = |group: &Vec<Option<DeviceId>>| group.iter().map(still_there).collect();
     view.tables_before(pool).into_iter().map(|table| table.positions.iter().map(group).collect()).collect()
@@ -297,20 +291,9 @@ mod tests {
 
     #[test]
     fn a_disk_counts_as_given_up_before_its_move_is_planned() {
-        let mut state = MetaState::new(ClusterId(1), true);
-        let [name, host, pool] = ["n1", "h1", "p"].map(|text| text.parse().expect("a name"));
-        let (node, device, ack) = (NodeId(1), DeviceId(1), raft_meta::AckPolicy::Replicated);
-        let scheme = xsan_types::Scheme::replica(1).expect("a scheme");
-        for command in [
-            Command::AddNode { name, host, rack: None, zone: None },
-            Command::AddDevice { device, node, capacity: 1 << 30 },
-            Command::SetNodeState { node, state: NodeState::Up },
-            Command::CreatePool { name: pool, scheme, failure_domain: None, pg_count: Some(4), ack },
-            Command::LoseDevice { device },
-        ] {
-            state.apply(&command).expect("applied");
-        }
-        assert_eq!(given_up(&state, state.pool_named("p").expect("made")).len(), 4);
+        let mut state = crate::testing::cluster(1, "replica(1)", 4);
+        state.apply(&Command::LoseDevice { device: DeviceId(1) }).expect("applied");
+        assert_eq!(lost_positions(&state, state.pool_named("p").expect("made")).len(), 4);
     }
 
     #[test]

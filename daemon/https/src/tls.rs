@@ -12,10 +12,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::NoServerSessionStorage;
 use std::error::Error;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_cluster::report::{CertificateReport, CertificateState};
+use xsan_env::Mutex;
 use xsan_env::{Env, Moment, input};
 
 /// A new connection looks for a changed certificate if the last look is this old.
@@ -64,32 +65,16 @@ impl Certificate {
         Self { env, source, view, loaded: Mutex::default() }
     }
 
-    /// As [`Certificate::new`], but files are loaded at once.
-    ///
-    /// # Errors
-    /// The files cannot be read or used.
-    pub async fn open(env: Env, source: Source, view: View) -> Result<Self, ClusterError> {
-        let certificate = Self::new(env, source, view);
-        if certificate.is_from_files() {
-            certificate.reload().await?;
-        }
-        Ok(certificate)
-    }
-
     /// Otherwise it needs the cluster's CA, which a new host does not have yet.
     pub(crate) fn is_from_files(&self) -> bool {
         matches!(self.source, Source::Files { .. })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Loaded> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The configuration for a new connection. A failed reload keeps the previous one.
     pub(crate) async fn config(&self) -> Option<Arc<ServerConfig>> {
         let now = self.env.now();
         let is_due = {
-            let checked = &mut self.lock().checked;
+            let checked = &mut self.loaded.lock().checked;
             checked.take_if(|checked| now.since(*checked) >= RELOAD_AFTER);
             let is_due = checked.is_none();
             checked.get_or_insert(now);
@@ -97,12 +82,12 @@ impl Certificate {
         };
         if is_due {
             let error = self.reload().await.err().map(|error| error.to_string());
-            let previous = std::mem::replace(&mut self.lock().error, error.clone());
+            let previous = std::mem::replace(&mut self.loaded.lock().error, error.clone());
             if let Some(error) = error.filter(|error| Some(error) != previous.as_ref()) {
                 tracing::warn!(error, "cannot load the HTTPS certificate; the previous one, if any, stays in use");
             }
         }
-        self.lock().current.as_ref().map(|(_, config)| Arc::clone(config))
+        self.loaded.lock().current.as_ref().map(|(_, config)| Arc::clone(config))
     }
 
     async fn reload(&self) -> Result<(), ClusterError> {
@@ -115,7 +100,7 @@ impl Certificate {
                 Pem { certificate: authority.certificate.clone(), key: authority.key.clone() }
             }
         };
-        if self.lock().current.as_ref().is_some_and(|(current, _)| *current == pem) {
+        if self.loaded.lock().current.as_ref().is_some_and(|(current, _)| *current == pem) {
             return Ok(());
         }
         let config = match &self.source {
@@ -124,7 +109,7 @@ impl Certificate {
                 .and_then(|issued| server_config(&issued))
                 .map_err(|error| format!("cannot issue a certificate: {error}")),
         };
-        self.lock().current = Some((pem, Arc::new(config.map_err(ClusterError::Invalid)?)));
+        self.loaded.lock().current = Some((pem, Arc::new(config.map_err(ClusterError::Invalid)?)));
         tracing::info!("loaded the HTTPS certificate");
         Ok(())
     }
@@ -206,17 +191,18 @@ mod tests {
             [&old, &new].map(|ca| issue(cluster, &ca.key_pem(), &["127.0.0.1".into()]).expect("issued"));
         let state = Arc::new(MetaState::new(cluster, false));
         let view: View = Arc::new(move || Arc::clone(&state));
-        let open =
-            || Certificate::open(env.clone(), Source::Files { chain: chain.clone(), key: key.clone() }, view.clone());
-        assert!(open().await.is_err(), "the files are missing");
+        let certificate =
+            Certificate::new(env.clone(), Source::Files { chain: chain.clone(), key: key.clone() }, view.clone());
+        assert!(certificate.reload().await.is_err(), "the files are missing");
         std::fs::write(&chain, &old_pem.certificate).expect("written");
         std::fs::write(&key, &old_pem.key).expect("written");
-        let certificate = open().await.expect("loaded");
+        certificate.reload().await.expect("loaded");
         // Halfway through the replacement, the key belongs to the other certificate.
         std::fs::write(&chain, &new_pem.certificate).expect("written");
         let listener = Listener::tcp(([127, 0, 0, 1], 0).into()).await.expect("a port");
         let url = format!("https://{}", listener.tcp_address().expect("an address"));
-        let site = Site::new(env.clone(), view, Router::new().route("/v1/a", get(async || "1")), Router::new());
+        let clock = Arc::new(|| xsan_cluster::clock::ClusterTime::of_clock(0));
+        let site = Site::new(env.clone(), view, clock, Router::new().route("/v1/a", get(async || "1")), Router::new());
         drop(env.spawn("site", crate::listener::serve_site(listener, site, Some(certificate))));
         let is_trusted = async |ca: &Ca| {
             Client::https(env.clone(), &url, ca.certificate_pem())

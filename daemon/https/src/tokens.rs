@@ -47,11 +47,9 @@ fn tenant_of(view: &MetaState, name: &str) -> Result<Option<String>, ClusterErro
     Ok(view.record(None, name)?.map(|TokenTenant(tenant)| tenant))
 }
 
-/// Without a tenant, the transaction does not name the table, which older hosts lack.
 fn set_tenant(view: &MetaState, transaction: &mut Transaction, name: &str, tenant: Option<&String>) {
     match tenant {
         Some(tenant) => transaction.put(view, None, name, &TokenTenant(tenant.clone())),
-        None if matches!(tenant_of(view, name), Ok(None)) => {}
         None => transaction.delete::<TokenTenant>(view, None, name),
     }
 }
@@ -109,9 +107,6 @@ pub fn authenticate(view: &MetaState, headers: &HeaderMap, now_millis: u64) -> R
 }
 
 /// All tokens, ordered by name.
-///
-/// # Errors
-/// A record cannot be decoded.
 pub fn list(view: &MetaState, now_millis: u64) -> Result<Vec<ApiTokenInfo>, ClusterError> {
     view.records::<Token>(None).map(|(name, token)| Ok(token?.info(name, tenant_of(view, name)?, now_millis))).collect()
 }
@@ -170,9 +165,6 @@ pub fn create(
 }
 
 /// Adds the revocation of a token to `transaction`. Its record stays, so that its further use is recognized.
-///
-/// # Errors
-/// It does not exist.
 pub fn revoke(view: &MetaState, transaction: &mut Transaction, name: &str) -> Result<(), ClusterError> {
     let Some(token) = view.record::<Token>(None, name)? else {
         let message = format!("API token {name:?} does not exist");

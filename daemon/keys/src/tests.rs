@@ -69,9 +69,6 @@ impl Consensus for Interrupted {
     fn subscribe(&self) -> watch::Receiver<u64> {
         self.group.subscribe()
     }
-    fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
-        self.group.snapshot()
-    }
 }
 
 /// Metadata with encrypted volumes that have no keys yet.

@@ -9,7 +9,7 @@
 //! | [`cold_tier`] | the buckets of pools |
 //! | [`power_cut`] | proves which hosts have lost power together |
 //! | [`lease`], `guard` | stop operations whose caller has left, and their steps in flight |
-//! | [`volumes`] | attaches and detaches volumes in this process |
+//! | [`volumes`] | attaches and detaches volumes in this process, and admits their writes |
 //! | [`cold_scrub`] | verifies the objects of cold tiers |
 //! | [`pools`] | opens pools, and keeps their maps current |
 //! | `incomplete` | keeps guests away from volumes that are being imported |
@@ -21,7 +21,7 @@
 //! | `ownership` | claims and handovers between hosts |
 //! | `remote`, `routine` | reads and operations that go to the owner, and follow the volume when it moves |
 //! | `read_only` | sessions of clients that may not write |
-//! | [`standby`], [`group_snapshot`], [`addresses`] | live migration, snapshots of several volumes, service addresses |
+//! | `standby`, `group_snapshot`, [`addresses`] | live migration, snapshots of several volumes, service addresses |
 //! | `service` | [`Serving`], with the administrative operations |
 #![forbid(unsafe_code)]
 
@@ -33,7 +33,7 @@ pub mod data_loss;
 pub mod departure;
 pub mod export;
 mod fenced;
-pub mod group_snapshot;
+mod group_snapshot;
 pub mod guard;
 mod incomplete;
 pub mod lease;
@@ -49,10 +49,10 @@ mod routine;
 mod service;
 pub mod snapshots;
 pub mod sources;
-pub mod standby;
+mod standby;
+#[cfg(test)]
+mod testing;
 pub mod volumes;
 
 pub use service::Serving;
 pub use volumes::VolumeManager;
-
-use xsan_env::lock;

@@ -2,22 +2,21 @@
 //! of stalls. The daemon and the simulator share this code.
 
 use crate::backfill::{self, Backfill};
-use crate::lock;
 use crate::map::{set_map, wait_for_newest};
 use raft_meta::{Consensus, MetaState};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::PoolAccess;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::BackfillReport;
-use xsan_env::Env;
 use xsan_env::file::Directory;
 use xsan_env::runtime::TaskHandle;
+use xsan_env::{Env, Mutex};
 use xsan_node::Node;
 use xsan_pool::WorkLimits;
-use xsan_types::{Generation, NodeId, RegisterView, VolumeId};
+use xsan_types::{Generation, RegisterView, VolumeId};
 use xsan_wire::NodeApi;
 
 /// How many failed registers are passed again with each change, in rotation. With a failed device, all of them fail.
@@ -33,25 +32,18 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Has `node`, whose id is `own`, follow `meta`. It takes shards from the moment that it has the newest map.
+    /// Has `node` follow `meta`. It takes shards from the moment that it has the newest map. `directory` keeps the progress of drains.
     #[must_use]
-    pub fn start(env: &Env, own: NodeId, node: &Arc<Node>, meta: &Arc<dyn Consensus>, peers: &Arc<dyn Peers>) -> Self {
-        Self::start_on_host(env, own, node, meta, peers, WorkLimits::default(), None)
-    }
-
-    /// As [`Follower::start`], on a host with a memory budget and a directory for the progress of drains.
-    #[must_use]
-    pub fn start_on_host(
+    pub fn start(
         env: &Env,
-        own: NodeId,
         node: &Arc<Node>,
         meta: &Arc<dyn Consensus>,
         peers: &Arc<dyn Peers>,
         limits: WorkLimits,
         directory: Option<Arc<dyn Directory>>,
     ) -> Self {
-        let backfill = Backfill::new(env.clone(), own, Arc::clone(node), Arc::clone(meta), Arc::clone(peers));
-        let backfill = Arc::new(backfill.with_limits(limits).with_directory(directory));
+        let (own_node, peers) = (Arc::clone(node), Arc::clone(peers));
+        let backfill = Arc::new(Backfill::new(env.clone(), own_node, Arc::clone(meta), peers, limits.bytes, directory));
         let tasks = vec![
             env.spawn("map", follow_map(env.clone(), Arc::clone(node), Arc::clone(meta))),
             // Apart from the map: its disks may hang while pools go on.
@@ -71,7 +63,7 @@ impl Follower {
 
     /// Adds a task that [`Follower::end`] aborts.
     pub fn with(&self, task: TaskHandle) {
-        lock(&self.tasks).push(task);
+        self.tasks.lock().push(task);
     }
 
     /// The backfill progress of its devices.
@@ -81,7 +73,7 @@ impl Follower {
 
     /// Aborts its tasks.
     pub fn end(&self) {
-        lock(&self.tasks).iter().for_each(TaskHandle::abort);
+        self.tasks.lock().iter().for_each(TaskHandle::abort);
     }
 }
 

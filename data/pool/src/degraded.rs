@@ -1,13 +1,13 @@
-//! Bytes whose own device is away, late or wrong, out of any k other shards.
+//! Bytes whose own device is offline, late or wrong, out of any k other shards.
 //!
 //! The same range of any k shards gives the same range of every shard. Sources are not verified one by one (their
 //! checksums belong to other blocks): the result is, and if it is wrong, other sets of k are tried until it is right
 //! (R6). Bounds: sources of one range at a time, [`SETS_MAX`] sets.
 
-use crate::read::{BLOCK, Reading, ShardRead, Unit, UnitCheck, read_unit};
+use crate::read::{BLOCK, Reading, ShardRead, Unit, read_unit};
 use crate::{repair, suspects};
 use futures::stream::{FuturesUnordered, StreamExt};
-use lsm_block::store::{SegmentRead, StoreError};
+use lsm_block::store::{Check, SegmentRead, StoreError};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub(crate) enum Own {
     /// It is nowhere: its device does not have it, or there is none.
     Missing,
     /// Its device does not answer.
-    Away,
+    Offline,
     /// Its device has not answered yet; somebody else is waiting for it.
     Pending,
 }
@@ -51,7 +51,7 @@ pub(crate) struct Column {
 #[derive(Default)]
 struct Lost {
     /// Does not answer, no device, or the device does not have it.
-    away: usize,
+    offline: usize,
     /// Of them: it is nowhere, whoever comes back.
     missing: usize,
     /// The device cannot read them.
@@ -74,7 +74,7 @@ impl<'a> Sources<'a> {
         let mut sources =
             Self { reading, offset, bytes, found: Vec::new(), candidates: VecDeque::new(), lost: Lost::default() };
         let mut candidates: Vec<(bool, u32, usize)> = Vec::new();
-        for index in (0..reading.shared.scheme().width()).filter(|&index| Some(index) != except) {
+        for index in (0..reading.pool.scheme().width()).filter(|&index| Some(index) != except) {
             let covers = |column: &&Column| {
                 let end = column.offset + column.buf.len() as u64;
                 column.index == index && column.offset <= offset && offset + bytes as u64 <= end
@@ -82,13 +82,13 @@ impl<'a> Sources<'a> {
             if let Some(column) = have.iter().find(covers) {
                 let from = (offset - column.offset) as usize;
                 sources.found.push((index, column.buf.slice(from..from + bytes)));
-            } else if let Some((places, _)) = reading.source(index) {
-                let link = places.first;
+            } else if let Some((holders, _)) = reading.source(index) {
+                let link = holders.first;
                 // Data shards before parity; among copies the least busy one.
-                let busy = if reading.shared.scheme().is_replica() { link.load.inflight() } else { 0 };
+                let busy = if reading.pool.scheme().is_replica() { link.load.inflight() } else { 0 };
                 candidates.push((link.load.is_late(), busy, index));
             } else {
-                sources.lost.away += 1;
+                sources.lost.offline += 1;
                 sources.lost.missing += usize::from(reading.view.is_hole(reading.segment.pg, index));
             }
         }
@@ -104,8 +104,8 @@ impl<'a> Sources<'a> {
     /// Reads until `wanted` shards are there or nobody is left to ask. Whoever is late is waited for only as long as the
     /// others are not enough; with k there, no longer than [`EXTRA_WAIT`].
     async fn gather(&mut self, wanted: usize) {
-        let shared = &*self.reading.shared;
-        let k = shared.scheme().k();
+        let pool = &*self.reading.pool;
+        let k = pool.scheme().k();
         let mut running = FuturesUnordered::new();
         let mut asked: Vec<usize> = Vec::new();
         let mut is_patient = true;
@@ -115,7 +115,7 @@ impl<'a> Sources<'a> {
             {
                 if let Some(mut read) = self.start(index) {
                     asked.push(index);
-                    running.push(async move { (index, read.wait(shared).await) });
+                    running.push(async move { (index, read.wait(pool).await) });
                 }
             }
             if self.found.len() >= wanted {
@@ -124,13 +124,13 @@ impl<'a> Sources<'a> {
                 return;
             }
             let limit = match (self.candidates.is_empty(), self.found.len() >= k) {
-                (false, _) => Some(shared.late_after()),
+                (false, _) => Some(pool.late_after()),
                 (true, true) => Some(EXTRA_WAIT),
                 // Nobody else can be asked: whatever they say decides.
                 (true, false) => None,
             };
             let next = match limit {
-                Some(limit) => shared.env.timeout(limit, running.next()).await,
+                Some(limit) => pool.env.timeout(limit, running.next()).await,
                 None => Some(running.next().await),
             };
             if let Some(Some((answered, _))) = &next {
@@ -138,7 +138,7 @@ impl<'a> Sources<'a> {
             }
             match next {
                 None if self.candidates.is_empty() => {
-                    self.lost.away += running.len();
+                    self.lost.offline += running.len();
                     return;
                 }
                 None => is_patient = false,
@@ -146,7 +146,7 @@ impl<'a> Sources<'a> {
                 Some(Some((index, Ok(buf)))) => self.found.push((index, buf)),
                 Some(Some((index, Err(NodeError::Corrupt)))) => self.lost.unreadable.push(index),
                 Some(Some((_, Err(error)))) => {
-                    self.lost.away += 1;
+                    self.lost.offline += 1;
                     self.lost.missing += usize::from(error == NodeError::NotFound);
                 }
             }
@@ -161,22 +161,22 @@ impl<'a> Sources<'a> {
                 present.push((ShardIndex(*source as u8), buf.get(range.clone()).ok_or(StoreError::Internal)?));
             }
         }
-        let codec = &self.reading.shared.codec;
+        let codec = &self.reading.pool.codec;
         codec.reconstruct(&present, &mut [(ShardIndex(index as u8), into)]).map_err(|_| StoreError::Internal)
     }
 
     /// The error for a range that could not be had. Damage that contributed to it is reported.
     fn error(&self, own: &Own) -> StoreError {
-        let needed = self.reading.shared.scheme().k();
+        let needed = self.reading.pool.scheme().k();
         // With enough sources, only wrong bytes make a read fail.
         let has_bad_source = self.found.len() >= needed || !self.lost.unreadable.is_empty();
         if has_bad_source || matches!(own, Own::Wrong(_) | Own::Unreadable) {
             suspects::verify(self.reading);
         }
-        let own_away = usize::from(matches!(own, Own::Away | Own::Missing | Own::Pending));
+        let own_offline = usize::from(matches!(own, Own::Offline | Own::Missing | Own::Pending));
         let own_missing = usize::from(matches!(own, Own::Missing));
         let missing = self.lost.missing + own_missing;
-        let silent = self.lost.away + own_away - missing;
+        let silent = self.lost.offline + own_offline - missing;
         // Whoever comes back: nobody can make k of the others. A row that was never written everywhere, and so never acknowledged,
         // looks like this, or as if it were damaged.
         if missing > 0 && self.found.len() + self.lost.unreadable.len() + silent < needed {
@@ -186,7 +186,7 @@ impl<'a> Sources<'a> {
             // Those who did not answer may bring what is right.
             return StoreError::TooFew { found: self.found.len().min(needed - 1), needed };
         }
-        self.reading.shared.stats.corrupt_reads.inc();
+        self.reading.pool.stats.corrupt_reads.inc();
         let found: Vec<usize> = self.found.iter().map(|(index, _)| *index).collect();
         tracing::error!(
             segment = %self.reading.segment, offset = self.reading.offset, ?found, unreadable = ?self.lost.unreadable,
@@ -211,7 +211,7 @@ pub(crate) fn next_set(set: u64, count: usize) -> Option<u64> {
 
 /// The bytes of a unit, verified, from other shards. What was wrong and can be reached is repaired behind the answer.
 pub(crate) async fn rebuild(reading: &Reading, unit: &Unit, own: Own, have: &[Column]) -> Result<Buf, StoreError> {
-    let k = reading.shared.scheme().k();
+    let k = reading.pool.scheme().k();
     let (items, range) = wanted(unit, &own);
     let offset = unit.offset + range.start as u64;
     let mut sources = Sources::new(reading, Some(unit.index), offset, range.len(), have);
@@ -219,13 +219,13 @@ pub(crate) async fn rebuild(reading: &Reading, unit: &Unit, own: Own, have: &[Co
     if sources.found.len() < k {
         return around_bad_sectors(&sources, unit, &own, have).await;
     }
-    let mut result = reading.shared.bufs.get(range.len());
+    let mut result = reading.pool.bufs.get(range.len());
     let set = first_set(k);
     sources.compute(set, unit.index, 0..range.len(), &mut result)?;
     let (mut solved, open): (Vec<Solved>, Vec<Solved>) = items
         .iter()
         .map(|&item| Solved { item, set })
-        .partition(|solved| item_holds(unit, &range, solved.item, &result));
+        .partition(|solved| unit.item_holds(solved.item, &result, range.start));
     if !open.is_empty() {
         let open = open.into_iter().map(|open| open.item).collect();
         if !try_sets(&mut sources, unit, &range, open, &mut result, &mut solved).await? {
@@ -251,21 +251,21 @@ fn around_bad_sectors<'a>(
         let (reading, middle) = (sources.reading, unit.bytes / BLOCK / 2 * BLOCK);
         // A read repairs only what it meets and can prove.
         suspects::verify(reading);
-        let mut joined = reading.shared.bufs.get(unit.bytes);
+        let mut joined = reading.pool.bufs.get(unit.bytes);
         for range in [0..middle, middle..unit.bytes] {
             let part = unit.part(range.clone());
             let bytes = match own {
                 Own::Unreadable => read_unit(reading, &part, have).await?,
                 Own::Wrong(bytes) | Own::Doubtful(bytes) => match bytes.slice(range.clone()) {
-                    bytes if part.check.items() == 0 => rebuild(reading, &part, Own::Doubtful(bytes), have).await?,
-                    bytes if part.check.holds(&bytes) => bytes,
+                    bytes if part.crcs().is_empty() => rebuild(reading, &part, Own::Doubtful(bytes), have).await?,
+                    bytes if part.holds(&bytes) => bytes,
                     bytes => rebuild(reading, &part, Own::Wrong(bytes), have).await?,
                 },
-                Own::Missing | Own::Away | Own::Pending => rebuild(reading, &part, own.clone(), have).await?,
+                Own::Missing | Own::Offline | Own::Pending => rebuild(reading, &part, own.clone(), have).await?,
             };
             joined[range].copy_from_slice(&bytes);
         }
-        if unit.check.holds(&joined) { Ok(joined.freeze()) } else { Err(sources.error(own)) }
+        if unit.holds(&joined) { Ok(joined.freeze()) } else { Err(sources.error(own)) }
     })
 }
 
@@ -277,20 +277,13 @@ struct Solved {
 
 /// The checksums to fulfil, and the bytes of the unit that takes: only what is wrong when the rest is there.
 fn wanted(unit: &Unit, own: &Own) -> (Vec<usize>, Range<usize>) {
-    let all: Vec<usize> = (0..unit.check.items()).collect();
-    let (Own::Wrong(bytes), UnitCheck::Blocks(_)) = (own, &unit.check) else { return (all, 0..unit.bytes) };
-    let wrong = unit.check.wrong_items(bytes);
+    let all: Vec<usize> = (0..unit.crcs().len()).collect();
+    let (Own::Wrong(bytes), Check::Blocks(_)) = (own, &unit.check) else { return (all, 0..unit.bytes) };
+    let wrong = all.iter().copied().filter(|item| !unit.item_holds(*item, bytes, 0)).collect::<Vec<_>>();
     match (wrong.first(), wrong.last()) {
         (Some(&first), Some(&last)) => (wrong, first * BLOCK..(last + 1) * BLOCK),
         _ => (all, 0..unit.bytes),
     }
-}
-
-/// Whether a checksum of the unit holds in `result`, which are its bytes `range`.
-fn item_holds(unit: &Unit, range: &Range<usize>, item: usize, result: &[u8]) -> bool {
-    let covered = unit.check.range(item);
-    let inside = covered.start - range.start..covered.end - range.start;
-    result.get(inside).is_some_and(|bytes| unit.check.item_holds(item, bytes))
 }
 
 /// The first `k` sources gave something wrong: asks everybody else and tries every set of k, checksum by checksum. Returns
@@ -304,17 +297,17 @@ async fn try_sets(
     solved: &mut Vec<Solved>,
 ) -> Result<bool, StoreError> {
     sources.gather(usize::MAX).await;
-    let mut set = first_set(sources.reading.shared.scheme().k());
+    let mut set = first_set(sources.reading.pool.scheme().k());
     for _ in 0..SETS_MAX {
         let Some(next) = next_set(set, sources.found.len()) else { break };
         set = next;
         let mut still_open = Vec::new();
         for item in open {
-            let covered = unit.check.range(item);
+            let covered = unit.range(item);
             // Checksums need not end on a block, shards do.
             let inside = covered.start - range.start..(covered.end - range.start).next_multiple_of(BLOCK);
             sources.compute(set, unit.index, inside.clone(), &mut result[inside])?;
-            if item_holds(unit, range, item, result) {
+            if unit.item_holds(item, result, range.start) {
                 solved.push(Solved { item, set });
             } else {
                 still_open.push(item);
@@ -338,14 +331,14 @@ fn repair_sources(
     solved: &[Solved],
 ) -> Result<(), StoreError> {
     for &Solved { item, set } in solved {
-        let proven = unit.check.proven(item);
+        let proven = unit.proven(item);
         let inside = proven.start - range.start..proven.end - range.start;
         let offset = sources.offset + inside.start as u64;
         let unused = sources.found.iter().enumerate().filter(|(at, _)| set >> at & 1 == 0);
         let unused = unused.map(|(_, (index, buf))| (*index, buf.get(inside.clone())));
         let unreadable = sources.lost.unreadable.iter().map(|&index| (index, None));
         for (index, found) in unused.chain(unreadable) {
-            let mut right = sources.reading.shared.bufs.get(inside.len());
+            let mut right = sources.reading.pool.bufs.get(inside.len());
             sources.compute(set, index, inside.clone(), &mut right)?;
             repair::differences(sources.reading, index, offset, found, &right.freeze());
         }
@@ -357,11 +350,11 @@ fn repair_sources(
 fn merge(reading: &Reading, unit: &Unit, own: Own, range: Range<usize>, items: &[usize], result: Buf) -> Buf {
     match own {
         Own::Wrong(bytes) => {
-            let mut merged = reading.shared.bufs.get(unit.bytes);
+            let mut merged = reading.pool.bufs.get(unit.bytes);
             merged.copy_from_slice(&bytes);
             // Between two wrong blocks `result` was not checked, and the own bytes are right.
             for &item in items {
-                let covered = unit.check.range(item);
+                let covered = unit.range(item);
                 merged[covered.clone()]
                     .copy_from_slice(&result[covered.start - range.start..covered.end - range.start]);
             }
@@ -370,8 +363,8 @@ fn merge(reading: &Reading, unit: &Unit, own: Own, range: Range<usize>, items: &
             merged
         }
         Own::Unreadable => {
-            for item in 0..unit.check.items() {
-                let proven = unit.check.proven(item);
+            for item in 0..unit.crcs().len() {
+                let proven = unit.proven(item);
                 let offset = unit.offset + proven.start as u64;
                 repair::differences(reading, unit.index, offset, None, &result.slice(proven));
             }
@@ -445,17 +438,17 @@ fn repair_pieces(
 
 /// The range of every data shard, as one set of sources says.
 fn columns_of(sources: &Sources<'_>, set: u64, bytes: usize) -> Result<Vec<Buf>, StoreError> {
-    let shared = &sources.reading.shared;
+    let pool = &sources.reading.pool;
     let column = |index: usize| {
         let is_source = |(at, (source, _)): &(usize, &(usize, Buf))| set >> at & 1 == 1 && *source == index;
         if let Some((_, (_, buf))) = sources.found.iter().enumerate().find(is_source) {
             return Ok(buf.clone());
         }
-        let mut into = shared.bufs.get(bytes);
+        let mut into = pool.bufs.get(bytes);
         sources.compute(set, index, 0..bytes, &mut into)?;
         Ok(into.freeze())
     };
-    (0..shared.scheme().k()).map(column).collect()
+    (0..pool.scheme().k()).map(column).collect()
 }
 
 /// The bytes of a read out of the data shards, which are given from `from` on.
@@ -466,7 +459,7 @@ fn assemble(
     from: u64,
     columns: &[Buf],
 ) -> Result<Buf, StoreError> {
-    let mut answer = reading.shared.bufs.get(read.length as usize);
+    let mut answer = reading.pool.bufs.get(read.length as usize);
     let mut at = 0;
     for piece in stripe.map(read.offset, read.length.into()).map_err(|_| StoreError::Internal)? {
         let inside = (piece.shard_offset - from) as usize;

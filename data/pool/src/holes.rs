@@ -5,7 +5,7 @@
 
 use crate::background::{Job, RepairPermit};
 use crate::encode::Encoded;
-use crate::pool::Shared;
+use crate::pool::Pool;
 use crate::put::{Claim, put};
 use crate::read::Reading;
 use crate::remains::Remains;
@@ -23,8 +23,8 @@ use xsan_types::{PgId, SEGMENT_BYTES_MAX, SegmentName, ShardId, ShardIndex};
 use xsan_wire::node::{HoldShard, NodeError, ShardInfo};
 
 /// See `SegmentStore::survives`.
-pub(crate) fn survives(shared: &Shared, pg: PgId, holes: &[ShardIndex]) -> usize {
-    let (view, scheme) = (shared.view(), shared.scheme());
+pub(crate) fn survives(pool: &Pool, pg: PgId, holes: &[ShardIndex]) -> usize {
+    let (view, scheme) = (pool.view(), pool.scheme());
     let is_there = |index: &usize| !holes.contains(&ShardIndex(*index as u8)) && view.readable(pg, *index).is_some();
     (0..scheme.width()).filter(is_there).count().saturating_sub(scheme.k())
 }
@@ -39,13 +39,13 @@ enum Target {
 }
 
 async fn ask_target(reading: &Reading, stripe: &Stripe, index: usize) -> Target {
-    let Reading { shared, view, segment, .. } = reading;
+    let Reading { pool, view, segment, .. } = reading;
     let Some(link) = view.up_position(segment.pg, index) else { return Target::Unusable };
     let shard = ShardId { segment: *segment, index: ShardIndex(index as u8) };
-    let (info, status) = join(link.node.shard_info(link.device, shard), shared.ask_for_room(link)).await;
+    let (info, status) = join(link.node.shard_info(link.device, shard), pool.ask_for_space(link)).await;
     if let Some(ShardInfo { hash, .. }) = info.ok().filter(|info| !info.open && info.bytes == stripe.shard_bytes()) {
         // That shard may be unflushed, incomplete, or about to be freed under an older map. Its stand-ins are deleted next.
-        let held = link.node.hold_shard(HoldShard { device: link.device, shard, epoch: view.epoch, hash });
+        let held = link.node.hold_shard(HoldShard { device: link.device, shard, epoch: view.map.epoch, hash });
         match held.await {
             Ok(()) => return Target::Repaired,
             Err(NodeError::NotFound) => {}
@@ -56,19 +56,19 @@ async fn ask_target(reading: &Reading, stripe: &Stripe, index: usize) -> Target 
 }
 
 /// Rebuilds what it can of `holes`, in this process. It rebuilds nothing if it cannot begin within `patience`.
-pub(crate) async fn fill(
-    shared: Arc<Shared>,
+pub(crate) async fn repair(
+    pool: Arc<Pool>,
     segment: SegmentName,
     segment_bytes: u64,
     holes: Holes,
     patience: Option<Duration>,
 ) -> Result<Holes, StoreError> {
-    let stripe = shared.stripe(segment_bytes)?;
+    let stripe = pool.stripe(segment_bytes)?;
     let wanted: BTreeSet<usize> = holes.0.iter().map(|index| usize::from(index.0)).collect();
     if wanted.iter().any(|&index| index >= stripe.scheme().width()) {
         return Err(StoreError::Internal);
     }
-    let reading = Reading::in_background(&shared, segment);
+    let reading = Reading::in_background(&pool, segment);
     let (mut possible, mut missing) = (Vec::new(), Vec::new());
     for &index in &wanted {
         match ask_target(&reading, &stripe, index).await {
@@ -85,7 +85,7 @@ pub(crate) async fn fill(
         let job = Job { stripe: &stripe, missing: &wanted, outputs: possible.len(), targets: &possible };
         let admission = RepairPermit::acquire(&reading, job);
         let permit = match patience {
-            Some(patience) => shared.env.timeout(patience, admission).await,
+            Some(patience) => pool.env.timeout(patience, admission).await,
             None => Some(admission.await),
         };
         let Some(permit) = permit else { return Ok(holes) };
@@ -101,12 +101,12 @@ pub(crate) async fn fill(
         permit.keep_memory(possible.len() as u64 * stripe.shard_bytes());
         let claim = Claim::Repair(permit.priority);
         let puts = possible.into_iter().zip(shards).map(|(index, shard)| {
-            let shared = Arc::clone(&shared);
-            async move { (index, put(shared, segment, index, shard, claim).await) }
+            let pool = Arc::clone(&pool);
+            async move { (index, put(pool, segment, index, shard, claim).await) }
         });
         for (index, result) in join_all(puts).await {
             match result {
-                Ok(()) => shared.stats.holes_filled.inc(),
+                Ok(()) => pool.stats.holes_filled.inc(),
                 Err(_) => missing.push(index),
             }
         }
@@ -137,11 +137,11 @@ async fn without_arrived(
 
 /// Asks the readable positions of a segment about their shards, and returns the answers.
 pub(crate) fn shard_infos(
-    shared: &Shared,
+    pool: &Pool,
     segment: SegmentName,
 ) -> impl Future<Output = impl Iterator<Item = ShardInfo> + use<>> + use<> {
-    let view = shared.view();
-    let infos = (0..shared.scheme().width()).filter_map(|index| {
+    let view = pool.view();
+    let infos = (0..pool.scheme().width()).filter_map(|index| {
         let shard = ShardId { segment, index: ShardIndex(index as u8) };
         Some(view.readable(segment.pg, index)?.ask(move |link| link.node.shard_info(link.device, shard)))
     });
@@ -150,7 +150,7 @@ pub(crate) fn shard_infos(
 
 /// The shards `wanted` of a segment with these `holes`, and the memory that they count against.
 pub(crate) async fn compute_missing(
-    shared: &Arc<Shared>,
+    pool: &Arc<Pool>,
     segment: SegmentName,
     stripe: &Stripe,
     holes: &[ShardIndex],
@@ -158,7 +158,7 @@ pub(crate) async fn compute_missing(
 ) -> Result<(Vec<Encoded>, RepairPermit), StoreError> {
     let except = holes.iter().map(|hole| usize::from(hole.0)).collect();
     let wanted: Vec<usize> = wanted.iter().map(|index| usize::from(index.0)).collect();
-    let (reading, mut damaged) = (Reading::in_background(shared, segment), Vec::new());
+    let (reading, mut damaged) = (Reading::in_background(pool, segment), Vec::new());
     let job = Job { stripe, missing: &except, outputs: wanted.len(), targets: &[] };
     let permit = RepairPermit::acquire(&reading, job).await;
     let shards = rebuild(&reading, stripe, &permit, &except, &wanted, &mut damaged).await;
@@ -168,20 +168,16 @@ pub(crate) async fn compute_missing(
 }
 
 /// One shard or stand-in of `bytes`, computed from others, and its hash. Where it lies is not asked.
-pub(crate) async fn compute(
-    shared: Arc<Shared>,
-    shard: ShardId,
-    bytes: u64,
-) -> Result<(Vec<Buf>, [u8; 32]), StoreError> {
+pub(crate) async fn compute(pool: Arc<Pool>, shard: ShardId, bytes: u64) -> Result<(Vec<Buf>, [u8; 32]), StoreError> {
     let shard = original(shard.segment).unwrap_or(shard);
     let index = usize::from(shard.index.0);
     // Of all segments with such shards the longest: a full one may not fill them.
-    let longest = bytes.saturating_mul(shared.scheme().k() as u64).min(SEGMENT_BYTES_MAX);
-    let stripe = shared.stripe(longest)?;
+    let longest = bytes.saturating_mul(pool.scheme().k() as u64).min(SEGMENT_BYTES_MAX);
+    let stripe = pool.stripe(longest)?;
     if index >= stripe.scheme().width() || stripe.shard_bytes() != bytes {
         return Err(StoreError::Internal);
     }
-    let (reading, except) = (Reading::in_background(&shared, shard.segment), BTreeSet::from([index]));
+    let (reading, except) = (Reading::in_background(&pool, shard.segment), BTreeSet::from([index]));
     let permit =
         RepairPermit::acquire(&reading, Job { stripe: &stripe, missing: &except, outputs: 1, targets: &[] }).await;
     let mut damaged = Vec::new();
@@ -203,7 +199,7 @@ struct Source {
 impl Source {
     async fn read(&self, reading: &Reading, permit: &RepairPermit, bytes: usize) -> Result<Buf, NodeError> {
         match &self.salvaged {
-            Some(salvaged) => Ok(reading.shared.bufs.copy_of(salvaged)),
+            Some(salvaged) => Ok(reading.pool.bufs.copy_of(salvaged)),
             None => permit.read(reading, self.index, 0, bytes).await,
         }
     }
@@ -212,7 +208,7 @@ impl Source {
 /// Why a set of sources did not serve.
 enum Failure {
     /// The source at this place of the list does not answer.
-    Away(usize),
+    Offline(usize),
     /// It cannot be read, or its hash is wrong.
     Damaged(usize),
     Store(StoreError),
@@ -237,7 +233,7 @@ async fn rebuild(
         let reading = Reading { substitutes, ..reading.clone() };
         rebuild_once(&reading, stripe, permit, except, wanted, &mut Vec::new()).await
     };
-    Box::pin(stand_ins::retry(&reading.shared, failed, attempt)).await
+    Box::pin(stand_ins::retry(&reading.pool, failed, attempt)).await
 }
 
 async fn rebuild_once(
@@ -249,15 +245,15 @@ async fn rebuild_once(
     damaged: &mut Vec<usize>,
 ) -> Result<Vec<Encoded>, StoreError> {
     let k = stripe.k();
-    let (mut sources, mut away) = find_sources(reading, stripe, except).await;
+    let (mut sources, mut offline) = find_sources(reading, stripe, except).await;
     sources.sort_by_key(|source| !permit.sources.contains(&source.index));
     let were_enough = sources.len() >= k;
     while let Some(chosen) = sources.get(..k) {
         match rebuild_from(reading, stripe, permit, chosen, wanted).await {
             Ok(shards) => return Ok(shards),
-            Err(Failure::Away(at)) => {
+            Err(Failure::Offline(at)) => {
                 sources.remove(at);
-                away += 1;
+                offline += 1;
             }
             Err(Failure::Damaged(at)) => damaged.push(sources.remove(at).index),
             Err(Failure::Store(error)) => return Err(error),
@@ -270,7 +266,7 @@ async fn rebuild_once(
         return Ok(shards);
     }
     let found = sources.len();
-    if away > 0 {
+    if offline > 0 {
         return Err(StoreError::TooFew { found, needed: k });
     }
     tracing::debug!(segment = %reading.segment, found, needed = k, "too few good shards to rebuild from");
@@ -281,10 +277,10 @@ async fn rebuild_once(
 fn have_checked(reading: &Reading, damaged: Vec<usize>) {
     for index in damaged {
         let shard = ShardId { segment: reading.segment, index: ShardIndex(index as u8) };
-        let Some(places) = reading.view.readable(shard.segment.pg, index) else { continue };
-        let check = places.ask(move |link| link.node.verify_shard(link.device, shard));
+        let Some(holders) = reading.view.readable(shard.segment.pg, index) else { continue };
+        let check = holders.ask(move |link| link.node.verify_shard(link.device, shard));
         // Nobody waits for it: a failing disk may take long.
-        drop(reading.shared.env.spawn("damaged source", async move { drop(check.await) }));
+        drop(reading.pool.env.spawn("damaged source", async move { drop(check.await) }));
     }
 }
 
@@ -300,10 +296,10 @@ async fn salvage_sources(
     if all.len() <= k {
         return None;
     }
-    let _turn = reading.shared.salvages.turn.acquire().await.ok()?;
+    let _permit = reading.pool.salvages.permits.acquire().await.ok()?;
     let shards = join_all(all.iter().map(|source| read_as_it_is(reading, stripe, permit, source))).await;
-    let shared = Arc::clone(&reading.shared);
-    let right = reading.shared.env.behind(move || shared.salvages.run(&shared.codec, k, &shards, &except)).await?;
+    let pool = Arc::clone(&reading.pool);
+    let right = reading.pool.env.behind(move || pool.salvages.run(&pool.codec, k, &shards, &except)).await?;
     tracing::warn!(segment = %reading.segment, "too few shards were intact; salvaged them block by block");
     Some(right.into_iter().map(|(at, bytes)| Source { salvaged: Some(bytes), ..all[at] }).collect())
 }
@@ -319,13 +315,13 @@ async fn find_sources(reading: &Reading, stripe: &Stripe, except: &BTreeSet<usiz
     let may_serve = |index: &usize| !except.contains(index) || reading.substitutes.iter().any(|(of, ..)| of == index);
     let candidates: Vec<usize> = (0..stripe.scheme().width()).filter(may_serve).collect();
     let infos = candidates.into_iter().map(|index| async move {
-        let Some((places, shard)) = reading.source(index) else {
+        let Some((holders, shard)) = reading.source(index) else {
             let is_hole = reading.view.is_hole(reading.segment.pg, index);
             return (index, Err(if is_hole { NodeError::NotFound } else { NodeError::Unavailable }));
         };
-        (index, places.ask(move |link| link.node.shard_info(link.device, shard)).await)
+        (index, holders.ask(move |link| link.node.shard_info(link.device, shard)).await)
     });
-    let (mut sources, mut away) = (Vec::new(), 0);
+    let (mut sources, mut offline) = (Vec::new(), 0);
     for (index, info) in join_all(infos).await {
         match info {
             Ok(info) if !info.open && info.bytes == stripe.shard_bytes() => {
@@ -337,10 +333,10 @@ async fn find_sources(reading: &Reading, stripe: &Stripe, except: &BTreeSet<usiz
             }
             // It answers and has nothing: whoever comes back, this one brings nothing.
             Err(NodeError::NotFound) => {}
-            Err(_) => away += 1,
+            Err(_) => offline += 1,
         }
     }
-    (sources, away)
+    (sources, offline)
 }
 
 /// The shards `wanted` from exactly these sources.
@@ -351,7 +347,7 @@ async fn rebuild_from(
     sources: &[Source],
     wanted: &[usize],
 ) -> Result<Vec<Encoded>, Failure> {
-    let (shared, bytes) = (Arc::clone(&reading.shared), stripe.shard_bytes() as usize);
+    let (pool, bytes) = (Arc::clone(&reading.pool), stripe.shard_bytes() as usize);
     let reads = sources.iter().map(|source| source.read(reading, permit, bytes));
     let mut inputs = Vec::with_capacity(sources.len());
     for (at, answer) in join_all(reads).await.into_iter().enumerate() {
@@ -360,22 +356,22 @@ async fn rebuild_from(
                 inputs.push(Loaded { index: ShardIndex(sources[at].index as u8), hash: sources[at].hash, data })
             }
             Err(NodeError::Corrupt) => return Err(Failure::Damaged(at)),
-            Err(_) => return Err(Failure::Away(at)),
+            Err(_) => return Err(Failure::Offline(at)),
         }
     }
     // One source means replicas: its bytes are theirs.
     let is_computed = |index: &ShardIndex| inputs.len() > 1 && inputs.iter().all(|input| input.index != *index);
     let wanted: Vec<ShardIndex> = wanted.iter().map(|&index| ShardIndex(index as u8)).collect();
     let mut outputs: Vec<_> =
-        wanted.iter().copied().filter(is_computed).map(|index| (index, shared.bufs.get(bytes))).collect();
+        wanted.iter().copied().filter(is_computed).map(|index| (index, pool.bufs.get(bytes))).collect();
     let work = move || {
-        let hashes = decode(&shared, &inputs, &mut outputs);
+        let hashes = decode(&pool, &inputs, &mut outputs);
         // Buffers are given back by the caller: that takes a lock.
         (inputs, outputs, hashes)
     };
-    let (inputs, outputs, hashes) = reading.shared.env.behind(work).await;
+    let (inputs, outputs, hashes) = reading.pool.env.behind(work).await;
     if let Err(Failure::Damaged(at)) = &hashes {
-        reading.shared.stats.bad_sources.inc();
+        reading.pool.stats.bad_sources.inc();
         let index = sources[*at].index;
         tracing::warn!(segment = %reading.segment, index, "a shard's hash is wrong: not used as a source");
     }
@@ -397,7 +393,7 @@ struct Loaded {
 }
 
 /// Verifies the inputs, computes the outputs from them, and returns the hashes of the outputs.
-fn decode(shared: &Shared, inputs: &[Loaded], outputs: &mut [(ShardIndex, BufMut)]) -> Result<Vec<[u8; 32]>, Failure> {
+fn decode(pool: &Pool, inputs: &[Loaded], outputs: &mut [(ShardIndex, BufMut)]) -> Result<Vec<[u8; 32]>, Failure> {
     if let Some(at) = inputs.iter().position(|input| blake3::hash(&input.data) != input.hash) {
         return Err(Failure::Damaged(at));
     }
@@ -405,7 +401,7 @@ fn decode(shared: &Shared, inputs: &[Loaded], outputs: &mut [(ShardIndex, BufMut
         let present: Vec<(ShardIndex, &[u8])> = inputs.iter().map(|input| (input.index, &*input.data)).collect();
         let mut wanted: Vec<(ShardIndex, &mut [u8])> =
             outputs.iter_mut().map(|(index, data)| (*index, &mut **data)).collect();
-        shared.codec.reconstruct(&present, &mut wanted).map_err(|_| Failure::Store(StoreError::Internal))?;
+        pool.codec.reconstruct(&present, &mut wanted).map_err(|_| Failure::Store(StoreError::Internal))?;
     }
     Ok(outputs.iter().map(|(_, data)| blake3::hash(data).into()).collect())
 }

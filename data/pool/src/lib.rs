@@ -1,17 +1,17 @@
-//! One pool: segments spread over devices. Implements `lsm-block`'s `SegmentStore` on top of `NodeApi`.
+//! One pool: segments spread over devices. [`HomeStore`] implements `lsm-block`'s `SegmentStore` on top of `NodeApi`.
 //!
 //! Owner: the process that runs volume owners; one [`Pool`] serves all volumes of its pool. It keeps no state that must
 //! survive: the map comes from outside ([`Pool::set_view`]), names and lengths from the volume.
 //!
 //! - [`view`]: the map, resolved for quick look-ups. - [`plan`]: which devices and which placement group. - [`members`]:
-//!   journal calls, passed on. - [`seal`] with [`encode`] and [`put`]: segment to shards to devices. - [`read`] with
+//!   calls to nodes. - [`seal`] with [`encode`] and [`put`]: segment to shards to devices. - [`read`] with
 //!   [`degraded`] and [`repair`]: one shard read when all is well, any k shards when not. - [`holes`]: missing positions
 //!   rebuilt from verified shards; [`salvage`] makes such out of damaged ones; [`helper`] has other nodes do it. - [`rows`]: large
 //!   writes straight to k+m extents (P9). - [`load`]: how quick each device answers, for hedges. - [`bucket`]: cold segments (P13). -
 //!   [`stand_ins`]: copies of shards whose positions are offline. - [`home`]: all pools, as one volume sees them. -
 //!   [`garbage`]: deletions that wait.
 //!
-//! Bounds: memory of seals by [`PoolConfig::encode_bytes_max`], of repairs by [`WorkLimits::bytes`]; reads and appends hold what their
+//! Bounds: memory of seals and of repairs by [`WorkLimits::bytes`]; reads and appends hold what their
 //! callers hold. Nothing is read on the write path: [`PoolStats::shard_reads`] proves it.
 #![forbid(unsafe_code)]
 
@@ -20,7 +20,6 @@ mod backlog;
 mod balance;
 mod bucket;
 mod config;
-mod copies;
 mod degraded;
 mod encode;
 mod error;
@@ -38,11 +37,11 @@ mod put;
 mod read;
 mod remains;
 mod repair;
-mod room;
 mod rows;
 mod salvage;
 mod seal;
 mod slots;
+mod space;
 mod stand_ins;
 mod stats;
 mod suspects;

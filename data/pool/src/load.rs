@@ -4,19 +4,22 @@
 
 use crate::slots::Slots;
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use xsan_env::Moment;
+use xsan_env::{Moment, Mutex};
 use xsan_types::DeviceId;
 
 /// One read in so many is timed: two clock readings are a third of what a read costs the pool.
 pub(crate) const SAMPLE_EVERY: u32 = 8;
 /// After so many samples the percentile is computed and old samples lose half their weight.
-const SAMPLES_PER_TURN: u32 = 256;
+const SAMPLES_PER_PERIOD: u32 = 256;
 /// Quarter octaves of microseconds up to 2^30 us.
 const BUCKETS: usize = 128;
+/// No read is hedged before this time, however quick the devices are.
+pub(crate) const LATE_MIN: Duration = Duration::from_millis(5);
 /// A read is hedged after this time even if all devices are slower.
 const LATE_MAX: Duration = Duration::from_millis(500);
 /// Shard reads that take less count as equally fast.
@@ -39,7 +42,7 @@ pub struct Loads {
 
 impl Loads {
     pub(crate) fn of(&self, device: DeviceId) -> Arc<Load> {
-        Arc::clone(self.devices.lock().unwrap_or_else(PoisonError::into_inner).entry(device).or_default())
+        Arc::clone(self.devices.lock().entry(device).or_default())
     }
 }
 
@@ -68,7 +71,7 @@ pub(crate) struct TimedRead<'a> {
 
 impl TimedRead<'_> {
     pub(crate) fn end(self, now: Moment) {
-        let mut reads = self.load.shard_reads();
+        let mut reads = self.load.shard_reads.lock();
         reads.mean_us = reads.faded_mean_us(self.began).midpoint(now.since(self.began).as_micros() as u64);
         (reads.ended, reads.silent_since) = (now, now);
     }
@@ -76,15 +79,18 @@ impl TimedRead<'_> {
 
 impl Drop for TimedRead<'_> {
     fn drop(&mut self) {
-        self.load.shard_reads().running -= 1;
+        self.load.shard_reads.lock().running -= 1;
     }
 }
+
+/// The load of a device, which counts a read while this lives.
+pub(crate) type InFlight = DropGuard<Arc<Load>, fn(Arc<Load>)>;
 
 /// Load and latency of one device, over all maps.
 pub(crate) struct Load {
     inflight: AtomicU32,
     late: AtomicU32,
-    turns: AtomicU32,
+    reads: AtomicU32,
     samples: AtomicU32,
     buckets: [AtomicU32; BUCKETS],
     p99_us: AtomicU64,
@@ -97,7 +103,7 @@ impl Default for Load {
         Self {
             inflight: AtomicU32::new(0),
             late: AtomicU32::new(0),
-            turns: AtomicU32::new(0),
+            reads: AtomicU32::new(0),
             samples: AtomicU32::new(0),
             buckets: std::array::from_fn(|_| AtomicU32::new(0)),
             p99_us: AtomicU64::new(0),
@@ -131,6 +137,18 @@ impl Load {
         self.inflight.load(Ordering::Relaxed)
     }
 
+    /// Counts a read as in flight until the result is dropped.
+    pub(crate) fn begin_read(self: &Arc<Self>) -> InFlight {
+        self.inflight.fetch_add(1, Ordering::Relaxed);
+        DropGuard::new(Arc::clone(self), |load| _ = load.inflight.fetch_sub(1, Ordering::Relaxed))
+    }
+
+    /// Marks the device as late until the result is dropped.
+    pub(crate) fn mark_late(&self) -> impl Sized {
+        self.late.fetch_add(1, Ordering::Relaxed);
+        DropGuard::new(&self.late, |late| _ = late.fetch_sub(1, Ordering::Relaxed))
+    }
+
     /// Whether some read is late right now.
     pub(crate) fn is_late(&self) -> bool {
         self.late.load(Ordering::Relaxed) > 0
@@ -138,23 +156,23 @@ impl Load {
 
     /// Whether the next read is one of those that are timed.
     pub(crate) fn is_sampled(&self) -> bool {
-        self.turns.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY)
+        self.reads.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY)
     }
 
     /// Counts one time; true when the percentile was computed anew.
     pub(crate) fn record(&self, took: Duration) -> bool {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.buckets[bucket_of(us)].fetch_add(1, Ordering::Relaxed);
-        if self.samples.fetch_add(1, Ordering::Relaxed) + 1 < SAMPLES_PER_TURN {
+        if self.samples.fetch_add(1, Ordering::Relaxed) + 1 < SAMPLES_PER_PERIOD {
             return false;
         }
         self.samples.store(0, Ordering::Relaxed);
-        self.turn();
+        self.end_period();
         true
     }
 
     /// Computes the percentile and halves the counters. Racing records may be lost: a few samples among hundreds.
-    fn turn(&self) {
+    fn end_period(&self) {
         let counts: [u32; BUCKETS] = std::array::from_fn(|i| self.buckets[i].load(Ordering::Relaxed));
         let total: u64 = counts.iter().map(|&count| u64::from(count)).sum();
         let mut above = total / 100;
@@ -178,35 +196,28 @@ impl Load {
 
     /// How long a repair can expect to wait for a shard. It includes the queue that other hosts and guests cause.
     pub(crate) fn shard_read_us(&self, now: Moment) -> u64 {
-        let reads = self.shard_reads();
+        let reads = self.shard_reads.lock();
         let silent = if reads.running > 0 { now.since(reads.silent_since).as_micros() as u64 } else { 0 };
         reads.faded_mean_us(now).max(silent).max(SHARD_READ_US_MIN)
     }
 
     /// Counts a read of a repair.
     pub(crate) fn begin_shard_read(&self, now: Moment) -> TimedRead<'_> {
-        let mut reads = self.shard_reads();
+        let mut reads = self.shard_reads.lock();
         if reads.running == 0 {
             reads.silent_since = now;
         }
         reads.running += 1;
         TimedRead { load: self, began: now }
     }
-
-    fn shard_reads(&self) -> MutexGuard<'_, ShardReads> {
-        self.shard_reads.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-/// When a read counts as late: the median of the devices' 99th percentiles (a stalled device must not move it), at least
-/// `floor`.
-pub(crate) fn late_after(loads: impl Iterator<Item = u64>, floor: Duration) -> Duration {
+/// When a read counts as late: the median of the devices' 99th percentiles (a stalled device must not move it).
+pub(crate) fn late_after(loads: impl Iterator<Item = u64>) -> Duration {
     let mut known: Vec<u64> = loads.filter(|&us| us > 0).collect();
     known.sort_unstable();
-    match known.len() {
-        0 => floor,
-        count => Duration::from_micros(known[(count - 1) / 2]).clamp(floor, floor.max(LATE_MAX)),
-    }
+    let median = known.get(known.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+    Duration::from_micros(median).clamp(LATE_MIN, LATE_MAX)
 }
 
 /// Reads that pay for one hedge.
@@ -245,38 +256,6 @@ impl HedgeBudget {
     }
 }
 
-/// Counts a read as in flight while it lives.
-pub(crate) struct InFlight(Arc<Load>);
-
-impl InFlight {
-    pub(crate) fn new(load: &Arc<Load>) -> Self {
-        load.inflight.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(load))
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.inflight.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Marks a device as late while it lives.
-pub(crate) struct Late(Arc<Load>);
-
-impl Late {
-    pub(crate) fn new(load: &Arc<Load>) -> Self {
-        load.late.fetch_add(1, Ordering::Relaxed);
-        Self(Arc::clone(load))
-    }
-}
-
-impl Drop for Late {
-    fn drop(&mut self) {
-        self.0.late.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -294,11 +273,11 @@ mod tests {
     fn the_percentile_follows_the_device_and_forgets() {
         let load = Load::default();
         let feed = |us: u64, count: u32| (0..count).for_each(|_| _ = load.record(Duration::from_micros(us)));
-        feed(100, 2 * SAMPLES_PER_TURN);
+        feed(100, 2 * SAMPLES_PER_PERIOD);
         assert!((100..128).contains(&load.p99_us()), "{}", load.p99_us());
-        feed(10_000, SAMPLES_PER_TURN);
+        feed(10_000, SAMPLES_PER_PERIOD);
         assert!((10_000..12_500).contains(&load.p99_us()), "{}", load.p99_us());
-        feed(100, 12 * SAMPLES_PER_TURN);
+        feed(100, 12 * SAMPLES_PER_PERIOD);
         assert!((100..128).contains(&load.p99_us()), "old samples fade");
     }
 
@@ -336,10 +315,9 @@ mod tests {
 
     #[test]
     fn one_stalled_device_does_not_make_the_others_patient() {
-        let floor = Duration::from_millis(5);
-        assert_eq!(late_after([0, 0].into_iter(), floor), floor);
-        assert_eq!(late_after([300, 400, 9_000_000].into_iter(), floor), floor);
-        assert_eq!(late_after([20_000, 30_000, 9_000_000].into_iter(), floor), Duration::from_millis(30));
-        assert_eq!(late_after([9_000_000].into_iter(), floor), LATE_MAX);
+        assert_eq!(late_after([0, 0].into_iter()), LATE_MIN);
+        assert_eq!(late_after([300, 400, 9_000_000].into_iter()), LATE_MIN);
+        assert_eq!(late_after([20_000, 30_000, 9_000_000].into_iter()), Duration::from_millis(30));
+        assert_eq!(late_after([9_000_000].into_iter()), LATE_MAX);
     }
 }

@@ -1,12 +1,12 @@
 //! Reads. The common one lies inside one unit: one shard read of exactly its blocks, a checksum, and the device's own
-//! buffer is the answer. Everything else (several units, late, away, damaged) is built around that.
+//! buffer is the answer. Everything else (several units, late, offline, damaged) is built around that.
 
 use crate::degraded::{self, Column, Own};
-use crate::load::{InFlight, Late, Load};
-use crate::pool::Shared;
-use crate::repair;
+use crate::load::InFlight;
+use crate::pool::Pool;
 use crate::stand_ins::{self, Failed, Substitutes};
-use crate::view::{Places, View};
+use crate::view::{Holders, View};
+use crate::{bucket, repair};
 use futures::future::{Either, join_all, poll_immediate, select};
 use lsm_block::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::future::poll_fn;
@@ -36,7 +36,7 @@ pub(crate) const BLOCK: usize = BLOCK_BYTES as usize;
 /// What all parts of one read share.
 #[derive(Clone)]
 pub(crate) struct Reading {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) pool: Arc<Pool>,
     pub(crate) view: Arc<View>,
     pub(crate) segment: SegmentName,
     /// First byte in the segment, for errors.
@@ -49,73 +49,18 @@ pub(crate) struct Reading {
 
 impl Reading {
     /// Of a whole segment, for repair.
-    pub(crate) fn in_background(shared: &Arc<Shared>, segment: SegmentName) -> Self {
-        let (view, wanted_by) = (shared.view(), WantedBy::Background);
-        Self { shared: Arc::clone(shared), view, segment, offset: 0, wanted_by, substitutes: Vec::new() }
+    pub(crate) fn in_background(pool: &Arc<Pool>, segment: SegmentName) -> Self {
+        let (view, wanted_by) = (pool.view(), WantedBy::Background);
+        Self { pool: Arc::clone(pool), view, segment, offset: 0, wanted_by, substitutes: Vec::new() }
     }
 
     /// Whom to ask for the shard of a position, and under which id; `None`: none of them is up.
-    pub(crate) fn source(&self, index: usize) -> Option<(Places<'_>, ShardId)> {
+    pub(crate) fn source(&self, index: usize) -> Option<(Holders<'_>, ShardId)> {
         let (segment, position) = (self.segment, ShardIndex(index as u8));
         match self.substitutes.iter().find(|(of, ..)| *of == index) {
-            Some((_, holder, id)) => Some((Places::only(holder, self.view.epoch), *id)),
+            Some((_, holder, id)) => Some((Holders::only(holder, self.view.map.epoch), *id)),
             None => Some((self.view.readable(segment.pg, index)?, ShardId { segment, index: position })),
         }
-    }
-}
-
-/// How the bytes of one unit prove themselves.
-pub(crate) enum UnitCheck {
-    /// One checksum per block.
-    Blocks(Vec<Crc32c>),
-    /// One checksum over the first `bytes` bytes.
-    Whole { crc: Crc32c, bytes: usize },
-    /// The checksum goes over several units: whoever puts them together checks.
-    Later,
-}
-
-impl UnitCheck {
-    /// Number of checksums.
-    pub(crate) fn items(&self) -> usize {
-        match self {
-            Self::Blocks(crcs) => crcs.len(),
-            Self::Whole { .. } => 1,
-            Self::Later => 0,
-        }
-    }
-
-    /// The bytes of the unit that a checksum covers.
-    pub(crate) fn range(&self, item: usize) -> Range<usize> {
-        match self {
-            Self::Blocks(_) => item * BLOCK..(item + 1) * BLOCK,
-            Self::Whole { bytes, .. } => 0..*bytes,
-            Self::Later => 0..0,
-        }
-    }
-
-    /// Whether `bytes`, those of [`UnitCheck::range`], are right.
-    pub(crate) fn item_holds(&self, item: usize, bytes: &[u8]) -> bool {
-        match self {
-            Self::Blocks(crcs) => crcs.get(item) == Some(&crc32c(bytes)),
-            Self::Whole { crc, .. } => *crc == crc32c(bytes),
-            Self::Later => true,
-        }
-    }
-
-    /// The checksums that do not hold for the bytes of a whole unit.
-    pub(crate) fn wrong_items(&self, unit: &[u8]) -> Vec<usize> {
-        let is_wrong = |&item: &usize| !unit.get(self.range(item)).is_some_and(|bytes| self.item_holds(item, bytes));
-        (0..self.items()).filter(is_wrong).collect()
-    }
-
-    /// Whole blocks of the unit that the checksum proves.
-    pub(crate) fn proven(&self, item: usize) -> Range<usize> {
-        let range = self.range(item);
-        range.start..range.end / BLOCK * BLOCK
-    }
-
-    pub(crate) fn holds(&self, unit: &[u8]) -> bool {
-        (0..self.items()).all(|item| unit.get(self.range(item)).is_some_and(|bytes| self.item_holds(item, bytes)))
     }
 }
 
@@ -127,17 +72,50 @@ pub(crate) struct Unit {
     pub(crate) offset: u64,
     /// Bytes, a multiple of 4096.
     pub(crate) bytes: usize,
-    pub(crate) check: UnitCheck,
+    /// `Unverified` also if one checksum goes over several units: whoever puts them together checks.
+    pub(crate) check: Check,
+    /// The bytes that each checksum covers.
+    item_bytes: usize,
 }
 
 impl Unit {
+    /// Its checksums, one for each item.
+    pub(crate) fn crcs(&self) -> &[Crc32c] {
+        match &self.check {
+            Check::Blocks(crcs) => crcs,
+            Check::Whole(crc) => std::slice::from_ref(crc),
+            Check::Unverified => &[],
+        }
+    }
+
+    /// The bytes of the unit that a checksum covers.
+    pub(crate) fn range(&self, item: usize) -> Range<usize> {
+        item * self.item_bytes..(item + 1) * self.item_bytes
+    }
+
+    /// Whether a checksum holds for `bytes`, which begin at `start` in the unit.
+    pub(crate) fn item_holds(&self, item: usize, bytes: &[u8], start: usize) -> bool {
+        let covered = self.range(item);
+        bytes.get(covered.start - start..covered.end - start).is_some_and(|bytes| crc32c(bytes) == self.crcs()[item])
+    }
+
+    /// Whole blocks of the unit that the checksum proves.
+    pub(crate) fn proven(&self, item: usize) -> Range<usize> {
+        let range = self.range(item);
+        range.start..range.end / BLOCK * BLOCK
+    }
+
+    pub(crate) fn holds(&self, bytes: &[u8]) -> bool {
+        (0..self.crcs().len()).all(|item| self.item_holds(item, bytes, 0))
+    }
+
     /// Whole blocks of it. One checksum over the unit is left to whoever joins the parts.
     pub(crate) fn part(&self, range: Range<usize>) -> Self {
         let check = match &self.check {
-            UnitCheck::Blocks(crcs) => UnitCheck::Blocks(crcs[range.start / BLOCK..range.end / BLOCK].to_vec()),
-            UnitCheck::Whole { .. } | UnitCheck::Later => UnitCheck::Later,
+            Check::Blocks(crcs) => Check::Blocks(crcs[range.start / BLOCK..range.end / BLOCK].to_vec()),
+            Check::Whole(_) | Check::Unverified => Check::Unverified,
         };
-        Self { index: self.index, offset: self.offset + range.start as u64, bytes: range.len(), check }
+        Self { offset: self.offset + range.start as u64, bytes: range.len(), check, ..*self }
     }
 }
 
@@ -146,32 +124,31 @@ pub(crate) struct ShardRead {
     answer: NodeResult<Buf>,
     bytes: usize,
     started: Option<Moment>,
-    load: Arc<Load>,
-    _inflight: InFlight,
+    load: InFlight,
 }
 
 impl ShardRead {
     /// Asks the device of a position, or where the position was before it moved; `None`: none of them is up.
     pub(crate) fn start(reading: &Reading, index: usize, offset: u64, bytes: usize) -> Option<Self> {
-        let (places, shard) = reading.source(index)?;
-        let (shared, link) = (&reading.shared, places.first);
-        shared.stats.shard_reads.inc();
-        shared.stats.shard_read_bytes.add(bytes as u64);
+        let (holders, shard) = reading.source(index)?;
+        let (pool, link) = (&reading.pool, holders.first);
+        pool.stats.shard_reads.inc();
+        pool.stats.shard_read_bytes.add(bytes as u64);
         // Background reads wait behind whole shards: their times say nothing of the device.
         let is_bulk = reading.wanted_by == WantedBy::Background;
-        let started = (!is_bulk && link.load.is_sampled()).then(|| shared.env.now());
-        let priority = shared.full.cleaning_priority();
+        let started = (!is_bulk && link.load.is_sampled()).then(|| pool.env.now());
+        let priority = pool.full.cleaning_priority();
         // A read has at most a segment's 64 MiB.
-        let answer = places.ask(move |link| match is_bulk {
+        let answer = holders.ask(move |link| match is_bulk {
             true => link.node.read_shard_with(link.device, shard, offset, bytes as u32, priority),
             false => link.node.read_shard(link.device, shard, offset, bytes as u32),
         });
-        Some(Self { answer, bytes, started, load: Arc::clone(&link.load), _inflight: InFlight::new(&link.load) })
+        Some(Self { answer, bytes, started, load: link.load.begin_read() })
     }
 
-    pub(crate) fn poll_answer(&mut self, shared: &Shared, context: &mut Context<'_>) -> Poll<Result<Buf, NodeError>> {
+    pub(crate) fn poll_answer(&mut self, pool: &Pool, context: &mut Context<'_>) -> Poll<Result<Buf, NodeError>> {
         let answer = ready!(self.answer.as_mut().poll(context));
-        self.note_time(shared);
+        self.note_time(pool);
         Poll::Ready(match answer {
             // Fewer bytes than asked for are no bytes.
             Ok(buf) if buf.len() != self.bytes => Err(NodeError::Corrupt),
@@ -180,16 +157,16 @@ impl ShardRead {
     }
 
     /// The answer, however long it takes.
-    pub(crate) async fn wait(&mut self, shared: &Shared) -> Result<Buf, NodeError> {
-        poll_fn(|context| self.poll_answer(shared, context)).await
+    pub(crate) async fn wait(&mut self, pool: &Pool) -> Result<Buf, NodeError> {
+        poll_fn(|context| self.poll_answer(pool, context)).await
     }
 
     /// Counts the time up to now as this device's.
-    fn note_time(&mut self, shared: &Shared) {
+    fn note_time(&mut self, pool: &Pool) {
         let Some(started) = self.started.take() else { return };
-        let took = shared.env.now().since(started);
+        let took = pool.env.now().since(started);
         if self.load.record(took) {
-            shared.refresh_late_after();
+            pool.refresh_late_after();
         }
     }
 }
@@ -203,22 +180,22 @@ pub(crate) enum Attempt {
     /// The device refused.
     Failed(NodeError),
     /// There is no device, or it is not up.
-    Away,
+    Offline,
     /// Not answered in the time its peers need.
     Late(ShardRead),
 }
 
 /// Waits for the first device for as long as its peers would need.
 async fn attempt(reading: &Reading, unit: &Unit, read: Option<ShardRead>) -> Attempt {
-    let Some(mut read) = read else { return Attempt::Away };
-    let shared = &*reading.shared;
+    let Some(mut read) = read else { return Attempt::Offline };
+    let pool = &*reading.pool;
     let answer = if read.load.is_late() {
         // Others wait for this device already: no use in waiting as well.
-        poll_immediate(read.wait(shared)).await
+        poll_immediate(read.wait(pool)).await
     } else if reading.wanted_by == WantedBy::Background {
-        shared.env.timeout(BACKGROUND_LATE_AFTER, read.wait(shared)).await
+        pool.env.timeout(BACKGROUND_LATE_AFTER, read.wait(pool)).await
     } else {
-        shared.env.timeout(shared.late_after(), read.wait(shared)).await
+        pool.env.timeout(pool.late_after(), read.wait(pool)).await
     };
     match answer {
         Some(answer) => judge(unit, answer),
@@ -228,7 +205,7 @@ async fn attempt(reading: &Reading, unit: &Unit, read: Option<ShardRead>) -> Att
 
 fn judge(unit: &Unit, answer: Result<Buf, NodeError>) -> Attempt {
     match answer {
-        Ok(buf) if unit.check.holds(&buf) => Attempt::Good(buf),
+        Ok(buf) if unit.holds(&buf) => Attempt::Good(buf),
         Ok(buf) => Attempt::Wrong(buf),
         Err(error) => Attempt::Failed(error),
     }
@@ -249,8 +226,8 @@ async fn settle(reading: &Reading, unit: &Unit, attempt: Attempt, have: &[Column
         Attempt::Wrong(buf) => Own::Wrong(buf),
         Attempt::Failed(NodeError::Corrupt) => Own::Unreadable,
         Attempt::Failed(NodeError::NotFound) => Own::Missing,
-        Attempt::Away if reading.view.is_hole(reading.segment.pg, unit.index) => Own::Missing,
-        Attempt::Failed(_) | Attempt::Away | Attempt::Late(_) => Own::Away,
+        Attempt::Offline if reading.view.is_hole(reading.segment.pg, unit.index) => Own::Missing,
+        Attempt::Failed(_) | Attempt::Offline | Attempt::Late(_) => Own::Offline,
     };
     degraded::rebuild(reading, unit, own, have).await
 }
@@ -258,36 +235,36 @@ async fn settle(reading: &Reading, unit: &Unit, attempt: Attempt, have: &[Column
 /// Reads a unit from its own device, however long that takes, or else from the others.
 pub(crate) async fn read_unit(reading: &Reading, unit: &Unit, have: &[Column]) -> Result<Buf, StoreError> {
     let attempt = match start(reading, unit) {
-        Some(mut read) => judge(unit, read.wait(&reading.shared).await),
-        None => Attempt::Away,
+        Some(mut read) => judge(unit, read.wait(&reading.pool).await),
+        None => Attempt::Offline,
     };
     settle(reading, unit, attempt, have).await
 }
 
 /// Asks the other devices as well and takes what verifies first.
 async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Column]) -> Result<Buf, StoreError> {
-    let shared = &*reading.shared;
-    let (started, load) = (first.started, Arc::clone(&first.load));
+    let pool = &*reading.pool;
+    let (started, load) = (first.started, Arc::clone(&*first.load));
     // Guests do not wait for a device that is called late: each of their reads there becomes k more.
-    let late = (reading.wanted_by != WantedBy::Background).then(|| Late::new(&load));
+    let late = (reading.wanted_by != WantedBy::Background).then(|| load.mark_late());
     // Only so many reads may be hedged: when everything is slow, asking more often makes it slower.
     // But a device that stalls for good earns nothing more for those that wait for it.
     for _ in 0..HEDGE_ROUNDS_MAX {
-        if shared.hedges.spend() {
+        if pool.hedges.spend() {
             break;
         }
-        if let Some(answer) = shared.env.timeout(shared.late_after(), first.wait(shared)).await {
+        if let Some(answer) = pool.env.timeout(pool.late_after(), first.wait(pool)).await {
             return settle(reading, unit, judge(unit, answer), have).await;
         }
     }
-    shared.stats.hedges.inc();
+    pool.stats.hedges.inc();
     let rebuilt = pin!(degraded::rebuild(reading, unit, Own::Pending, have));
-    let waiting = pin!(first.wait(shared));
+    let waiting = pin!(first.wait(pool));
     let (own, rebuilt) = match select(waiting, rebuilt).await {
         Either::Left((answer, rebuilt)) => {
             drop(late);
             if load.inflight() > 1 {
-                shared.hedges.note_waste();
+                pool.hedges.note_waste();
             }
             match judge(unit, answer) {
                 Attempt::Good(buf) => return Ok(buf),
@@ -295,10 +272,10 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
             }
         }
         Either::Right((Ok(buf), _)) => {
-            shared.stats.hedge_wins.inc();
+            pool.stats.hedge_wins.inc();
             // The late one is not waited for any more: what it took so far is the least it would have taken.
             if let Some(started) = started {
-                load.record(shared.env.now().since(started));
+                load.record(pool.env.now().since(started));
             }
             return Ok(buf);
         }
@@ -311,26 +288,26 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
         }
         (_, Ok(right)) => Ok(right),
         (Attempt::Failed(NodeError::Unavailable), failed) => failed,
-        // That error counts the late device as away. It has answered since.
+        // That error counts the late device as offline. It has answered since.
         (own, Err(_)) => settle(reading, unit, own, have).await,
     }
 }
 
 /// A read of a segment; see `SegmentStore::read`. The devices are asked before this returns.
-pub(crate) fn read(shared: &Arc<Shared>, read: SegmentRead) -> StoreResult<Buf> {
-    shared.stats.reads.inc();
-    shared.hedges.earn();
-    read_from(shared, read, Vec::new())
+pub(crate) fn read(pool: &Arc<Pool>, read: SegmentRead) -> StoreResult<Buf> {
+    pool.stats.reads.inc();
+    pool.hedges.earn();
+    read_from(pool, read, Vec::new())
 }
 
-/// The answer of `first`, or else of the same read with stand-ins. `has_asked_bucket`: `first` includes the pool's bucket.
-pub(crate) fn or_stand_ins(
-    shared: &Arc<Shared>,
-    read: SegmentRead,
-    has_asked_bucket: bool,
-    first: StoreResult<Buf>,
-) -> StoreResult<Buf> {
-    let shared = Arc::clone(shared);
+/// Reads from the positions, the bucket or stand-ins.
+pub(crate) fn anywhere(pool: &Arc<Pool>, read: SegmentRead) -> StoreResult<Buf> {
+    let bucket = pool.cold.bucket().filter(|_| read.may_be_cold);
+    let (pool, has_asked_bucket) = (Arc::clone(pool), bucket.is_some());
+    let first = match bucket {
+        None => self::read(&pool, read.clone()),
+        Some(bucket) => bucket::read(&pool, bucket, read.clone()),
+    };
     Box::pin(async move {
         let error = match first.await {
             Ok(buf) => return Ok(buf),
@@ -343,18 +320,15 @@ pub(crate) fn or_stand_ins(
         // Open rows are never cold, and are read by blocks: pages and footers have one checksum.
         let may_have_stand_ins = read.may_be_cold || matches!(read.check, Check::Whole(_));
         let failed = Failed { segment: read.segment, error, may_be_outdated, may_have_stand_ins };
-        Box::pin(stand_ins::retry(&shared, failed, |substitutes| read_from(&shared, read.clone(), substitutes))).await
+        Box::pin(stand_ins::retry(&pool, failed, |substitutes| read_from(&pool, read.clone(), substitutes))).await
     })
 }
 
-fn read_from(shared: &Arc<Shared>, read: SegmentRead, substitutes: Substitutes) -> StoreResult<Buf> {
-    let stripe = match validate(shared, &read) {
-        Ok(stripe) => stripe,
-        Err(error) => return Box::pin(std::future::ready(Err(error))),
-    };
+fn read_from(pool: &Arc<Pool>, read: SegmentRead, substitutes: Substitutes) -> StoreResult<Buf> {
+    let Ok(stripe) = validate(pool, &read) else { return Box::pin(std::future::ready(Err(StoreError::Internal))) };
     let reading = Reading {
-        shared: Arc::clone(shared),
-        view: shared.view(),
+        pool: Arc::clone(pool),
+        view: pool.view(),
         segment: read.segment,
         offset: read.offset,
         wanted_by: read.wanted_by,
@@ -374,7 +348,7 @@ fn read_from(shared: &Arc<Shared>, read: SegmentRead, substitutes: Substitutes) 
     }
 }
 
-fn validate(shared: &Shared, read: &SegmentRead) -> Result<Stripe, StoreError> {
+fn validate(pool: &Pool, read: &SegmentRead) -> Result<Stripe, StoreError> {
     let is_inside = read.offset.checked_add(read.length.into()).is_some_and(|end| end <= read.segment_bytes);
     let length = read.length as usize;
     let check_fits = match &read.check {
@@ -384,12 +358,12 @@ fn validate(shared: &Shared, read: &SegmentRead) -> Result<Stripe, StoreError> {
     if !is_inside || !read.offset.is_multiple_of(BLOCK_BYTES) || !check_fits {
         return Err(StoreError::Internal);
     }
-    shared.stripe(read.segment_bytes)
+    pool.stripe(read.segment_bytes)
 }
 
 /// The position to ask for a piece: that of its shard, or for copies the least busy device that is up, preferably a near one.
 fn position_of(reading: &Reading, piece: &Piece) -> usize {
-    let scheme = reading.shared.scheme();
+    let scheme = reading.pool.scheme();
     if !scheme.is_replica() {
         return piece.shard.0.into();
     }
@@ -417,33 +391,28 @@ fn start(reading: &Reading, unit: &Unit) -> Option<ShardRead> {
 
 /// The common case: all bytes lie in one unit.
 fn read_one(reading: Reading, piece: Piece, bytes: usize, length: usize, check: Check) -> StoreResult<Buf> {
-    let check = match check {
-        Check::Blocks(crcs) => UnitCheck::Blocks(crcs),
-        Check::Whole(crc) => UnitCheck::Whole { crc, bytes: length },
-        Check::Unverified => UnitCheck::Later,
-    };
-    let unit = Unit { index: position_of(&reading, &piece), offset: piece.shard_offset, bytes, check };
+    let item_bytes = if matches!(check, Check::Whole(_)) { length } else { BLOCK };
+    let unit = Unit { index: position_of(&reading, &piece), offset: piece.shard_offset, bytes, check, item_bytes };
     let first = start(&reading, &unit);
     Box::pin(async move {
         let buf = match attempt(&reading, &unit, first).await {
             Attempt::Good(buf) => buf,
             other => {
+                count_degraded(&reading, std::slice::from_ref(&other));
                 // Boxed: what hardly ever runs must not make every read's future large.
-                let slow = Box::pin(async { complete(&reading, &unit, count_degraded(&reading, other), &[]).await });
-                slow.await?
+                Box::pin(complete(&reading, &unit, other, &[])).await?
             }
         };
-        reading.shared.stats.read_bytes.add(length as u64);
+        reading.pool.stats.read_bytes.add(length as u64);
         Ok(if buf.len() == length { buf } else { buf.slice(..length) })
     })
 }
 
-/// Counts reads for which something was away or damaged; late is counted as hedged.
-fn count_degraded(reading: &Reading, attempt: Attempt) -> Attempt {
-    if !matches!(attempt, Attempt::Good(_) | Attempt::Late(_)) {
-        reading.shared.stats.degraded_reads.inc();
+/// Counts reads for which something was offline or damaged; late is counted as hedged.
+fn count_degraded(reading: &Reading, attempts: &[Attempt]) {
+    if attempts.iter().any(|attempt| !matches!(attempt, Attempt::Good(_) | Attempt::Late(_))) {
+        reading.pool.stats.degraded_reads.inc();
     }
-    attempt
 }
 
 /// A piece of the answer: where it lies in the answer, in which unit and where in that.
@@ -458,7 +427,7 @@ struct Place {
 fn cut(reading: &Reading, stripe: &Stripe, read: &SegmentRead) -> Result<(Vec<Unit>, Vec<Place>), StoreError> {
     let bytes = u64::from(read.length).next_multiple_of(BLOCK_BYTES).min(read.segment_bytes - read.offset);
     let pieces = stripe.map(read.offset, bytes).map_err(|_| StoreError::Internal)?;
-    let (mut units, mut places): (Vec<Unit>, Vec<Place>) = (Vec::new(), Vec::new());
+    let (mut units, mut holders): (Vec<Unit>, Vec<Place>) = (Vec::new(), Vec::new());
     let mut answer = 0usize;
     for piece in pieces {
         let length = piece.bytes as usize;
@@ -468,28 +437,28 @@ fn cut(reading: &Reading, stripe: &Stripe, read: &SegmentRead) -> Result<(Vec<Un
             Some(at) => at,
             None => {
                 let check = match read.check {
-                    Check::Blocks(_) => UnitCheck::Blocks(Vec::new()),
-                    Check::Whole(_) | Check::Unverified => UnitCheck::Later,
+                    Check::Blocks(_) => Check::Blocks(Vec::new()),
+                    Check::Whole(_) | Check::Unverified => Check::Unverified,
                 };
-                units.push(Unit { index, offset: piece.shard_offset, bytes: 0, check });
+                units.push(Unit { index, offset: piece.shard_offset, bytes: 0, check, item_bytes: BLOCK });
                 units.len() - 1
             }
         };
         let entry = units.get_mut(unit).ok_or(StoreError::Internal)?;
         assert_eq!(entry.offset + entry.bytes as u64, piece.shard_offset, "rows follow each other in a shard");
-        if let (UnitCheck::Blocks(crcs), Check::Blocks(all)) = (&mut entry.check, &read.check) {
+        if let (Check::Blocks(crcs), Check::Blocks(all)) = (&mut entry.check, &read.check) {
             crcs.extend_from_slice(&all[answer / BLOCK..(answer + length) / BLOCK]);
         }
-        places.push(Place { answer, unit, inside: entry.bytes, bytes: length });
+        holders.push(Place { answer, unit, inside: entry.bytes, bytes: length });
         entry.bytes += padded;
         answer += length;
     }
-    Ok((units, places))
+    Ok((units, holders))
 }
 
 /// A read of several units: all devices at once, then one buffer.
 fn read_many(reading: Reading, stripe: Stripe, read: SegmentRead) -> StoreResult<Buf> {
-    let (units, places) = match cut(&reading, &stripe, &read) {
+    let (units, holders) = match cut(&reading, &stripe, &read) {
         Ok(cut) => cut,
         Err(error) => return Box::pin(std::future::ready(Err(error))),
     };
@@ -498,8 +467,8 @@ fn read_many(reading: Reading, stripe: Stripe, read: SegmentRead) -> StoreResult
         let attempts = join_all(units.iter().zip(first).map(|(unit, first)| attempt(&reading, unit, first))).await;
         let bufs = Box::pin(complete_all(&reading, &units, attempts)).await?;
         let length = read.length as usize;
-        let mut answer = reading.shared.bufs.get(places.iter().map(|place| place.bytes).sum());
-        for place in &places {
+        let mut answer = reading.pool.bufs.get(holders.iter().map(|place| place.bytes).sum());
+        for place in &holders {
             let bytes = bufs.get(place.unit).and_then(|buf| buf.get(place.inside..place.inside + place.bytes));
             let bytes = bytes.ok_or(StoreError::Internal)?;
             answer[place.answer..place.answer + place.bytes].copy_from_slice(bytes);
@@ -509,10 +478,10 @@ fn read_many(reading: Reading, stripe: Stripe, read: SegmentRead) -> StoreResult
         if let Check::Whole(crc) = read.check
             && crc32c(&answer) != crc
         {
-            reading.shared.stats.degraded_reads.inc();
+            reading.pool.stats.degraded_reads.inc();
             answer = Box::pin(degraded::untangle(&reading, &stripe, &units, &read, crc)).await?;
         }
-        reading.shared.stats.read_bytes.add(length as u64);
+        reading.pool.stats.read_bytes.add(length as u64);
         Ok(answer)
     })
 }
@@ -524,9 +493,7 @@ async fn complete_all(reading: &Reading, units: &[Unit], attempts: Vec<Attempt>)
         _ => None,
     };
     let have: Vec<Column> = units.iter().zip(&attempts).filter_map(column).collect();
-    if attempts.iter().any(|attempt| !matches!(attempt, Attempt::Good(_) | Attempt::Late(_))) {
-        reading.shared.stats.degraded_reads.inc();
-    }
+    count_degraded(reading, &attempts);
     let completed = units.iter().zip(attempts).map(|(unit, attempt)| complete(reading, unit, attempt, &have));
     join_all(completed).await.into_iter().collect()
 }

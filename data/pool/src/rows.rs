@@ -9,8 +9,8 @@
 
 use crate::encode::{Body, encode_row};
 use crate::hasher::ShardHasher;
-use crate::pool::Shared;
-use crate::room::insist;
+use crate::pool::Pool;
+use crate::space::insist;
 use crate::task::{Pacer, is_worth_moving};
 use crate::view::Link;
 use futures::future::{FutureExt, join_all};
@@ -19,9 +19,9 @@ use lsm_block::segment::Band;
 use lsm_block::store::{RowWriter, StoreError, StoreResult};
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Notify, oneshot, watch};
-use xsan_env::{Buf, BufMut};
+use xsan_env::{Buf, BufMut, Mutex, MutexGuard};
 use xsan_types::{
     Appended, BLOCK_BYTES, DeviceId, FlushRequest, Incarnation, SEGMENT_BYTES_MAX, Scheme, SegmentName, ShardId,
     ShardIndex,
@@ -44,7 +44,7 @@ struct Position {
 pub(crate) struct Rows(Arc<Inner>);
 
 struct Inner {
-    shared: Arc<Shared>,
+    pool: Arc<Pool>,
     segment: SegmentName,
     positions: Vec<Position>,
     state: Mutex<State>,
@@ -106,11 +106,11 @@ async fn position(link: Arc<Link>) -> Result<Position, StoreError> {
 }
 
 /// Opens a segment.
-pub(crate) fn open(shared: &Arc<Shared>, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {
-    let shared = Arc::clone(shared);
-    let width = shared.scheme().width();
-    let view = shared.view();
-    if !crate::loss::takes_rows(&view, shared.scheme(), segment.pg) {
+pub(crate) fn open(pool: &Arc<Pool>, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {
+    let pool = Arc::clone(pool);
+    let width = pool.scheme().width();
+    let view = pool.view();
+    if !crate::loss::takes_rows(&view, pool.scheme(), segment.pg) {
         return Box::pin(std::future::ready(Err(StoreError::TooFew { found: 0, needed: width })));
     }
     let links: Vec<Arc<Link>> = (0..width).filter_map(|index| view.up_position(segment.pg, index).cloned()).collect();
@@ -121,13 +121,13 @@ pub(crate) fn open(shared: &Arc<Shared>, segment: SegmentName) -> StoreResult<Ar
         let positions = join_all(links.into_iter().map(position)).await.into_iter().collect::<Result<_, _>>()?;
         let state = State {
             queue: VecDeque::new(),
-            last: Band::new(shared.scheme().k(), 0..0),
+            last: Band::new(pool.scheme().k(), 0..0),
             complete: 0,
             failed: None,
             finish: FinishState::Open,
-            work: Some(Box::new(Work::new(shared.scheme()))),
+            work: Some(Box::new(Work::new(pool.scheme()))),
         };
-        let inner = Inner { shared, segment, positions, state: Mutex::new(state), wake: Notify::new() };
+        let inner = Inner { pool, segment, positions, state: Mutex::new(state), wake: Notify::new() };
         Ok(Arc::new(Rows(Arc::new(inner))) as Arc<dyn RowWriter>)
     })
 }
@@ -153,16 +153,11 @@ impl Work {
 }
 
 impl RowWriter for Rows {
-    fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()> {
-        let append = self.append_with(band, data, false);
-        Box::pin(async move { append.await.map(drop) })
-    }
-
-    fn append_with(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool> {
+    fn append(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool> {
         let inner = &self.0;
         let bytes: u64 = data.iter().map(|piece| piece.len() as u64).sum();
         let (done, answer) = oneshot::channel();
-        let mut state = inner.state();
+        let mut state = inner.state.lock();
         if let Some(error) = &state.failed {
             return refuse(error.clone());
         }
@@ -182,7 +177,7 @@ impl RowWriter for Rows {
     fn flush_requests(&self) -> Vec<FlushRequest> {
         let inner = &self.0;
         let (complete, finish) = {
-            let state = inner.state();
+            let state = inner.state.lock();
             (state.complete, state.finish)
         };
         if complete == 0 || finish == FinishState::Finished {
@@ -201,7 +196,7 @@ impl RowWriter for Rows {
     fn finish(&self, footer: Buf) -> StoreResult<()> {
         let inner = &self.0;
         let (done, answer) = oneshot::channel();
-        let mut state = inner.state();
+        let mut state = inner.state.lock();
         if let Some(error) = &state.failed {
             return refuse(error.clone());
         }
@@ -230,10 +225,6 @@ fn wait_for(answer: oneshot::Receiver<Result<bool, StoreError>>) -> StoreResult<
 }
 
 impl Inner {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn shard(&self, index: usize) -> ShardId {
         ShardId { segment: self.segment, index: ShardIndex(index as u8) }
     }
@@ -249,7 +240,7 @@ impl Inner {
         drop(state);
         match work {
             Some(work) => {
-                let env = &self.shared.env;
+                let env = &self.pool.env;
                 // No append is in flight, so a change of the worker, and with it of the connections, reorders none.
                 let other = env.on_neighbor(self.segment.number).filter(|_| is_worth_moving(env, bytes));
                 other.as_ref().unwrap_or(env).spawn("rows", run(Arc::clone(self), work));
@@ -271,14 +262,14 @@ fn row_error(device: DeviceId, error: &NodeError) -> StoreError {
 
 /// Works until there is nothing to do, or the segment has failed.
 async fn run(inner: Arc<Inner>, mut work: Box<Work>) {
-    let mut changes = inner.shared.changes();
+    let mut changes = inner.pool.changes();
     let mut pacer = Pacer::default();
     loop {
         if let Err(error) = step(&inner, &mut work, &mut changes, &mut pacer).await {
             return fail(&inner, *work, &error);
         }
         if work.is_idle() {
-            let mut state = inner.state();
+            let mut state = inner.state.lock();
             if state.queue.is_empty() {
                 state.work = Some(work);
                 return;
@@ -295,7 +286,7 @@ async fn step(
     pacer: &mut Pacer,
 ) -> Result<(), StoreError> {
     if work.to_hash_bytes < HASH_BYTES_MAX {
-        let job = inner.state().queue.pop_front();
+        let job = inner.state.lock().queue.pop_front();
         if let Some(job) = job {
             start_job(inner, work, job, pacer).await?;
             // Other tasks send the appends. They must not wait for the hashes.
@@ -311,7 +302,7 @@ async fn step(
     if let Some((index, piece)) = work.to_hash.pop_front() {
         work.to_hash_bytes -= piece.len();
         if let Some(hasher) = work.hashers.get_mut(index) {
-            hasher.update(&piece, &inner.shared.bufs);
+            hasher.update(&piece, &inner.pool.bufs);
         }
         pacer.spend(piece.len()).await;
         return Ok(());
@@ -332,7 +323,7 @@ async fn step(
 
 /// Whether every device is still believed to answer; one that is not may never do.
 fn all_up(inner: &Inner) -> Result<(), StoreError> {
-    let view = inner.shared.view();
+    let view = inner.pool.view();
     let is_down = |position: &&Position| !view.link(position.link.device).is_some_and(|link| link.up);
     match inner.positions.iter().find(is_down) {
         Some(position) => Err(StoreError::Unavailable { device: position.link.device }),
@@ -349,7 +340,7 @@ async fn start_job(inner: &Arc<Inner>, work: &mut Work, job: Job, pacer: &mut Pa
             write(inner, work, band, data, flush, pacer).await
         }
         Job::Finish { last, footer, done } => {
-            let shard_bytes = inner.shared.stripe(last.segment_bytes() + footer.len() as u64)?.shard_bytes();
+            let shard_bytes = inner.pool.stripe(last.segment_bytes() + footer.len() as u64)?.shard_bytes();
             work.finish = Some((shard_bytes, done));
             // The last row of a segment is only as high as its bytes need: they lie in it as in a band.
             let height = (shard_bytes - last.shard_bytes().end) / BLOCK_BYTES;
@@ -367,12 +358,12 @@ async fn write(
     flush: bool,
     pacer: &mut Pacer,
 ) -> Result<(), StoreError> {
-    let shared = &*inner.shared;
+    let pool = &*inner.pool;
     let body = Body::new(data);
     let mut shards: Vec<Vec<Buf>> = vec![Vec::new(); inner.positions.len()];
     let mut start = 0;
     for part in band.by_row() {
-        let units = encode_units(shared, &body, start, part, pacer).await?;
+        let units = encode_units(pool, &body, start, part, pacer).await?;
         start += u64::from(part.blocks()) * BLOCK_BYTES;
         for (index, pieces) in units.into_iter().enumerate() {
             for piece in pieces.iter().filter(|_| index < work.hashers.len()) {
@@ -384,9 +375,9 @@ async fn write(
     }
     let Range { start: offset, end } = band.shard_bytes();
     for ((index, position), pieces) in inner.positions.iter().enumerate().zip(shards).filter(|_| end > offset) {
-        shared.stats.shard_write_bytes.add(end - offset);
+        pool.stats.shard_write_bytes.add(end - offset);
         let (incarnation, shard) = (position.incarnation, inner.shard(index));
-        let answer = insist(&inner.shared, &position.link, end - offset, move |link, room| {
+        let answer = insist(&inner.pool, &position.link, end - offset, move |link, room| {
             link.node.append_shard_with(
                 link.device,
                 incarnation,
@@ -404,24 +395,24 @@ async fn write(
 /// What the k + m shards have of a band that lies in one row, and at `start` of `body`. Data is the caller's memory wherever it
 /// is aligned.
 async fn encode_units(
-    shared: &Shared,
+    pool: &Pool,
     body: &Body,
     start: u64,
     band: Band,
     pacer: &mut Pacer,
 ) -> Result<Vec<Vec<Buf>>, StoreError> {
-    let (scheme, unit) = (shared.scheme(), band.shard_blocks().len() * BLOCK_BYTES as usize);
+    let (scheme, unit) = (pool.scheme(), band.shard_blocks().len() * BLOCK_BYTES as usize);
     let mut units = Vec::with_capacity(scheme.width());
     for shard in 0..scheme.k() {
-        let (pieces, copied) = body.unit(&shared.bufs, start + (shard * unit) as u64, unit);
+        let (pieces, copied) = body.unit(&pool.bufs, start + (shard * unit) as u64, unit);
         units.push(pieces);
         pacer.spend(copied).await;
     }
     if scheme.is_replica() {
         return Ok(vec![units.concat(); scheme.width()]);
     }
-    let mut parity: Vec<BufMut> = (scheme.k()..scheme.width()).map(|_| shared.bufs.get(unit)).collect();
-    encode_row(&shared.codec, &units, &mut parity)?;
+    let mut parity: Vec<BufMut> = (scheme.k()..scheme.width()).map(|_| pool.bufs.get(unit)).collect();
+    encode_row(&pool.codec, &units, &mut parity)?;
     units.extend(parity.into_iter().map(|shard| vec![shard.freeze()]));
     pacer.spend(scheme.k() * unit).await;
     Ok(units)
@@ -444,9 +435,9 @@ fn take_answer(
         && first.shard_bytes <= everywhere
         && let Some(first) = work.waiting.pop_front()
     {
-        inner.state().complete = first.shard_bytes;
-        inner.shared.stats.row_appends.inc();
-        inner.shared.stats.row_bytes.add(first.segment_bytes);
+        inner.state.lock().complete = first.shard_bytes;
+        inner.pool.stats.row_appends.inc();
+        inner.pool.stats.row_bytes.add(first.segment_bytes);
         // A caller who does not wait any more does not want to know.
         let _ = first.done.send(Ok(work.flushed.iter().all(|length| *length >= first.shard_bytes)));
     }
@@ -491,8 +482,8 @@ async fn settle(inner: &Arc<Inner>, work: &mut Work, changes: &mut watch::Receiv
     for (index, answer) in answers {
         answer.map_err(|error| row_error(inner.device(index), &error))?;
     }
-    inner.state().finish = FinishState::Finished;
-    inner.shared.stats.rows_finished.inc();
+    inner.state.lock().finish = FinishState::Finished;
+    inner.pool.stats.rows_finished.inc();
     if let Some((_, done)) = work.finish.take() {
         // As above: whoever has gone does not want to know.
         let _ = done.send(Ok(true));
@@ -504,7 +495,7 @@ async fn settle(inner: &Arc<Inner>, work: &mut Work, changes: &mut watch::Receiv
 fn fail(inner: &Inner, work: Work, error: &StoreError) {
     tracing::warn!(segment = %inner.segment, %error, "a segment written by rows has failed");
     let queued = {
-        let mut state = inner.state();
+        let mut state = inner.state.lock();
         state.failed = Some(error.clone());
         std::mem::take(&mut state.queue)
     };

@@ -27,7 +27,7 @@ pub struct DeviceView {
     pub leaving: bool,
     /// Free bytes, roughly; 0 when unknown.
     pub free: u64,
-    /// Whether new data found no room on it when it was asked last.
+    /// Whether new data found no space on it when it was asked last.
     pub is_full: bool,
     /// Whether the pool's user runs on its node.
     pub is_local: bool,
@@ -51,13 +51,13 @@ pub struct PoolView {
     /// While data moves: where it was, the newest table first, each in the shape of `table`. Reads that find nothing at a position's device
     /// try these (P11).
     pub before: Vec<Vec<Vec<Option<DeviceId>>>>,
-    /// Group and index of the positions that have a place, present or past, which was given up.
+    /// Group and index of the positions that have a place, present or past, which was marked lost.
     pub given_up: BTreeSet<(u32, usize)>,
-    /// Devices that were given up. They are not in `devices`, and count as having nothing (docs/design/disks.md#giving-up).
+    /// Devices that were marked lost. They are not in `devices`, and count as having nothing (docs/design/disks.md#giving-up).
     pub lost: BTreeSet<DeviceId>,
     /// All devices of the pool, also those that hold no position.
     pub devices: BTreeMap<DeviceId, DeviceView>,
-    /// Whether shards that their positions cannot store are kept elsewhere.
+    /// When shards that their positions cannot store are kept elsewhere.
     pub stand_ins: StandIns,
     /// When devices and groups last changed. Without it, every change makes every volume check all devices.
     pub revisions: Option<Arc<Revisions>>,
@@ -138,21 +138,21 @@ impl Link {
 }
 
 /// Where the shards of a position may be: its device, and while data moves those where it was.
-pub(crate) struct Places<'a> {
+pub(crate) struct Holders<'a> {
     /// Asked first; up.
     pub(crate) first: &'a Arc<Link>,
     /// Asked one after the other if that has nothing or is silent; up.
     others: Vec<&'a Arc<Link>>,
     /// There is another one, which is down.
-    other_is_away: bool,
+    other_is_offline: bool,
     /// Of the map that says so.
     epoch: Epoch,
 }
 
-impl<'a> Places<'a> {
+impl<'a> Holders<'a> {
     /// One device and no other.
     pub(crate) fn only(first: &'a Arc<Link>, epoch: Epoch) -> Self {
-        Self { first, others: Vec::new(), other_is_away: false, epoch }
+        Self { first, others: Vec::new(), other_is_offline: false, epoch }
     }
 
     /// Puts a question about a shard, to the first device at once. The answer is `NotFound` only if the shard is nowhere.
@@ -161,12 +161,12 @@ impl<'a> Places<'a> {
         question: impl Fn(&Link) -> NodeResult<T> + Send + Sync + 'static,
     ) -> NodeResult<T> {
         let answer = question(self.first);
-        if self.others.is_empty() && !self.other_is_away {
+        if self.others.is_empty() && !self.other_is_offline {
             return answer;
         }
         let first = Arc::clone(self.first);
         let others: Vec<Arc<Link>> = self.others.iter().map(|link| Arc::clone(link)).collect();
-        let (other_is_away, epoch) = (self.other_is_away, self.epoch);
+        let (other_is_offline, epoch) = (self.other_is_offline, self.epoch);
         Box::pin(async move {
             let answer = answer.await;
             let is_silent = matches!(answer, Err(NodeError::Unavailable));
@@ -186,7 +186,7 @@ impl<'a> Places<'a> {
             let answer = if is_silent { answer } else { question(&first).await };
             match (answer, newer) {
                 (Err(NodeError::NotFound), Some(current)) => Err(NodeError::StaleEpoch { current }),
-                (Err(NodeError::NotFound), None) if other_is_away => Err(NodeError::Unavailable),
+                (Err(NodeError::NotFound), None) if other_is_offline => Err(NodeError::Unavailable),
                 (answer, _) => answer,
             }
         })
@@ -199,16 +199,12 @@ fn is_absent<T>(answer: &Result<T, NodeError>) -> bool {
 
 /// A [`PoolView`] resolved for quick look-ups.
 pub(crate) struct View {
-    pub(crate) epoch: Epoch,
+    pub(crate) map: Arc<PoolView>,
     pool: PoolId,
     /// Index into `links` per position.
     groups: Vec<Box<[Option<u32>]>>,
     /// The same where data was, while it moves, the newest first.
     before: Vec<Vec<Box<[Option<u32>]>>>,
-    /// See [`PoolView::given_up`].
-    pub(crate) given_up: BTreeSet<(u32, usize)>,
-    /// See [`PoolView::lost`].
-    pub(crate) lost: BTreeSet<DeviceId>,
     /// Ordered by device.
     links: Vec<Arc<Link>>,
     /// The groups with the most positions up, and how many those have.
@@ -218,19 +214,14 @@ pub(crate) struct View {
     pub(crate) nodes: Vec<Arc<dyn NodeApi>>,
     /// Failure domains that are not leaving, up or not.
     pub(crate) domains: usize,
-    pub(crate) copies_per_zone: usize,
-    pub(crate) stand_ins: StandIns,
-    pub(crate) has_journal_class: bool,
     pub(crate) witness: Option<Arc<dyn NodeApi>>,
     /// Only one failure domain and the witness are online.
     pub(crate) relies_on_witness: bool,
-    pub(crate) index_pool: Option<PoolId>,
-    pub(crate) revisions: Option<Arc<Revisions>>,
 }
 
 impl View {
     /// Resolves a map.
-    pub(crate) fn resolve(pool: PoolId, width: usize, map: &PoolView, loads: &Loads) -> Result<Self, PoolError> {
+    pub(crate) fn resolve(pool: PoolId, width: usize, map: &Arc<PoolView>, loads: &Loads) -> Result<Self, PoolError> {
         if map.table.is_empty() {
             return Err(PoolError::NoGroups);
         }
@@ -268,7 +259,10 @@ impl View {
         };
         let groups = resolve(&map.table);
         let before = map.before.iter().map(|table| resolve(table)).collect();
-        let (best_up, best) = best_groups(&groups, &links);
+        let is_up = |at: &&u32| links[**at as usize].up;
+        let ups: Vec<usize> = groups.iter().map(|group| group.iter().flatten().filter(is_up).count()).collect();
+        let best_up = ups.iter().copied().max().unwrap_or(0);
+        let best = (0..).zip(ups).filter(|(_, up)| *up == best_up).map(|(index, _)| index).collect();
         let mut nodes: Vec<Arc<dyn NodeApi>> = Vec::new();
         for link in &links {
             if !nodes.iter().any(|node| Arc::ptr_eq(node, &link.node)) {
@@ -283,22 +277,15 @@ impl View {
         Ok(Self {
             witness,
             relies_on_witness,
-            epoch: map.epoch,
+            map: Arc::clone(map),
             pool,
             groups,
             before,
-            given_up: map.given_up.clone(),
-            lost: map.lost.clone(),
             links,
             best,
             best_up,
             nodes,
             domains,
-            copies_per_zone: map.copies_per_zone,
-            stand_ins: map.stand_ins,
-            has_journal_class: map.journal_class.is_some(),
-            index_pool: map.index_pool,
-            revisions: map.revisions.clone(),
         })
     }
 
@@ -334,7 +321,7 @@ impl View {
     }
 
     /// Where a position was before it moved, if it moves, the newest place first.
-    pub(crate) fn positions_before(&self, pg: PgId, index: usize) -> Vec<&Arc<Link>> {
+    pub(crate) fn former_holders(&self, pg: PgId, index: usize) -> Vec<&Arc<Link>> {
         let mut found: Vec<&Arc<Link>> = Vec::new();
         if pg.pool != self.pool || self.before.is_empty() {
             return found;
@@ -351,21 +338,21 @@ impl View {
     }
 
     /// The devices that may have a position's shards; nothing if none of them is up.
-    pub(crate) fn readable(&self, pg: PgId, index: usize) -> Option<Places<'_>> {
-        let (now, before) = (self.position(pg, index), self.positions_before(pg, index));
-        let other_is_away = now.into_iter().chain(before.iter().copied()).any(|link| !link.up);
+    pub(crate) fn readable(&self, pg: PgId, index: usize) -> Option<Holders<'_>> {
+        let (now, before) = (self.position(pg, index), self.former_holders(pg, index));
+        let other_is_offline = now.into_iter().chain(before.iter().copied()).any(|link| !link.up);
         let mut up = now.into_iter().chain(before).filter(|link| link.up);
-        Some(Places { first: up.next()?, others: up.collect(), other_is_away, epoch: self.epoch })
+        Some(Holders { first: up.next()?, others: up.collect(), other_is_offline, epoch: self.map.epoch })
     }
 
     /// Whether no device has the position, nor had it before: nobody who returns will bring its shards.
     pub(crate) fn is_hole(&self, pg: PgId, index: usize) -> bool {
-        pg.pool == self.pool && self.position(pg, index).is_none() && self.positions_before(pg, index).is_empty()
+        pg.pool == self.pool && self.position(pg, index).is_none() && self.former_holders(pg, index).is_empty()
     }
 
-    /// Whether the target of a position was given up, so that its shards have no place until the map changes.
+    /// Whether the target of a position was marked lost, so that its shards have no place until the map changes.
     pub(crate) fn has_lost_target(&self, pg: PgId, index: usize) -> bool {
-        self.given_up.contains(&(self.row(pg), index)) && self.position(pg, index).is_none()
+        self.map.given_up.contains(&(self.row(pg), index)) && self.position(pg, index).is_none()
     }
 
     /// Whether a device has a position, or had one before the running move.
@@ -374,9 +361,9 @@ impl View {
         slots.any(|&at| self.links.get(at as usize).is_some_and(|link| link.device == device))
     }
 
-    /// Whether all failure domains but one were given up. Nothing can have a second copy then.
+    /// Whether all failure domains but one were marked lost. Nothing can have a second copy then (P3).
     pub(crate) fn has_one_domain_left(&self) -> bool {
-        !self.lost.is_empty() && self.domains <= 1
+        !self.map.lost.is_empty() && self.domains <= 1
     }
 
     /// The devices of a group's positions.
@@ -413,11 +400,4 @@ impl View {
     pub(crate) fn up_position(&self, pg: PgId, index: usize) -> Option<&Arc<Link>> {
         self.position(pg, index).filter(|link| link.up)
     }
-}
-
-fn best_groups(groups: &[Box<[Option<u32>]>], links: &[Arc<Link>]) -> (usize, Vec<u32>) {
-    let is_up = |slot: &&Option<u32>| slot.and_then(|at| links.get(at as usize)).is_some_and(|link| link.up);
-    let ups: Vec<usize> = groups.iter().map(|group| group.iter().filter(is_up).count()).collect();
-    let most = ups.iter().copied().max().unwrap_or(0);
-    (most, (0..).zip(&ups).filter(|&(_, &up)| up == most).map(|(index, _)| index).collect())
 }

@@ -6,10 +6,10 @@
 
 use super::entry::{IndexError, LBA_MAX};
 use super::format::{
-    Child, INNER_COLUMNS, InnerRow, LBA, LEAF_COLUMNS, LeafRow, NUMBER, Page, PageKind, PageRef, Size, Tree, ZEROES,
+    Child, INNER_COLUMNS, InnerRow, LBA, LEAF_COLUMNS, LeafRow, NUMBER, Page, PageRef, Size, Tree, ZEROES,
 };
 use super::overlay::{Item, Overlay};
-use super::pages::{Pages, Roots};
+use super::pages::Pages;
 use super::writer::Writer;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use xsan_env::yield_now;
 /// Leaves read at once when side by side ones are touched.
 const LEAVES_AHEAD: usize = 32;
 /// Items between two chances for other tasks.
-const ITEMS_PER_TURN: u32 = 2048;
+const ITEMS_PER_YIELD: u32 = 2048;
 /// Merged rows of one leaf that wait for the packer.
 const ROWS_MAX: usize = 4096;
 /// An entry counts at least this much against a budget.
@@ -83,7 +83,7 @@ impl<const N: usize> Packer<N> {
         Self { rows: Vec::new(), cut: 0, size: Size::default(), hot: false, page_bytes_max, out: Vec::new() }
     }
 
-    /// A page filled from a stream leaves room for columns that grow when its entries are overwritten.
+    /// A page filled from a stream leaves space for columns that grow when its entries are overwritten.
     fn fill_bytes(&self) -> usize {
         self.page_bytes_max / 16 * 15
     }
@@ -143,7 +143,6 @@ pub(super) struct Budget<'a> {
 /// What a merge has done so far.
 pub(super) struct Merger<'a, 'b> {
     pub pages: &'a Pages,
-    pub roots: &'a Roots,
     pub writer: &'a mut Writer<'b>,
     pub overlay: Overlay,
     pub counts: Counts,
@@ -156,41 +155,24 @@ pub(super) struct Merger<'a, 'b> {
     read_bytes: u64,
     /// By how many entries the run has grown that the overlay is laid over.
     added_entries: i64,
-    page_bytes_max: usize,
-    turn: u32,
+    items: u32,
     written_bytes: u64,
     freed_bytes: u64,
     /// No entry written ends behind this block.
     end: u64,
 }
 
-/// A tree as it grows from the bottom.
-struct Grown {
-    root: Option<(Child, u8)>,
-    end: u64,
-    entries: u64,
-}
-
 impl<'a, 'b> Merger<'a, 'b> {
-    pub fn new(
-        pages: &'a Pages,
-        roots: &'a Roots,
-        writer: &'a mut Writer<'b>,
-        overlay: Overlay,
-        victims: BTreeSet<u64>,
-        page_bytes_max: usize,
-    ) -> Self {
+    pub fn new(writer: &'a mut Writer<'b>, overlay: Overlay, victims: BTreeSet<u64>) -> Self {
         let (counts, freed) = Default::default();
         Self {
-            pages,
-            roots,
+            pages: writer.pages,
             writer,
             overlay,
             counts,
             freed,
             victims,
-            page_bytes_max,
-            turn: 0,
+            items: 0,
             budget: None,
             read_bytes: 0,
             added_entries: 0,
@@ -228,8 +210,8 @@ impl<'a, 'b> Merger<'a, 'b> {
         {
             self.overlay.stop();
         }
-        self.turn += 1;
-        if self.turn.is_multiple_of(ITEMS_PER_TURN) {
+        self.items += 1;
+        if self.items.is_multiple_of(ITEMS_PER_YIELD) {
             yield_now().await;
         }
         Ok(())
@@ -239,24 +221,19 @@ impl<'a, 'b> Merger<'a, 'b> {
         self.victims.contains(&page.number)
     }
 
-    async fn leaf(&mut self, rows: &[LeafRow], hot: bool) -> Result<Child, IndexError> {
-        let page = self.writer.page(PageKind::Leaf, 0, rows, hot).await?;
-        self.written_bytes += page.footprint();
-        let blocks = rows.iter().filter(|row| row[ZEROES] == 0).count() as u64;
-        self.end = rows.last().map_or(self.end, |row| self.end.max(row[LBA] + row[ZEROES].max(1)));
-        Ok(Child { first: rows[0][LBA], page, blocks })
-    }
-
-    async fn inner(&mut self, level: u8, rows: &[InnerRow], hot: bool) -> Result<Child, IndexError> {
-        let page = self.writer.page(PageKind::Inner, level, rows, hot).await?;
-        self.written_bytes += page.footprint();
-        Ok(Child { first: rows[0][0], page, blocks: rows.iter().map(|row| row[5]).sum() })
+    async fn write<const N: usize>(&mut self, level: u8, rows: &[[u64; N]], hot: bool) -> Result<Child, IndexError> {
+        let child = self.writer.tree_page(level, rows, hot).await?;
+        self.written_bytes += child.page.footprint();
+        if let (0, Some(last)) = (level, rows.last()) {
+            self.end = self.end.max(last[LBA] + last[ZEROES].max(1));
+        }
+        Ok(child)
     }
 
     /// Writes the overlay as a tree of its own. With `zeroes` zeroed ranges are kept: they hide what lies below.
     pub async fn write_run(&mut self, zeroes: bool) -> Result<Option<Tree>, IndexError> {
         self.writer.is_run = zeroes;
-        let mut leaves = Packer::new(self.page_bytes_max);
+        let mut leaves = Packer::new(self.writer.page_bytes_max);
         let mut levels: Vec<Packer<INNER_COLUMNS>> = Vec::new();
         let mut entries = 0;
         while let Some(item) = self.overlay.peek(u64::MAX).await? {
@@ -268,18 +245,17 @@ impl<'a, 'b> Merger<'a, 'b> {
             }
             entries += 1;
             if let Some(full) = leaves.push(item.row()) {
-                let leaf = self.leaf(&full, false).await?;
+                let leaf = self.write(0, &full, false).await?;
                 self.push_up(&mut levels, 0, leaf).await?;
             }
         }
         for rows in leaves.flush() {
-            let leaf = self.leaf(&rows, false).await?;
+            let leaf = self.write(0, &rows, false).await?;
             self.push_up(&mut levels, 0, leaf).await?;
         }
         self.writer.is_run = false;
         let root = self.finish_levels(levels).await?;
-        let end = self.end;
-        Ok(self.tree(Grown { root, end, entries }, 0))
+        Ok(self.tree(root, entries, 0))
     }
 
     /// Enters a page into the level above its own.
@@ -291,10 +267,10 @@ impl<'a, 'b> Merger<'a, 'b> {
     ) -> Result<(), IndexError> {
         loop {
             if levels.len() == level {
-                levels.push(Packer::new(self.page_bytes_max));
+                levels.push(Packer::new(self.writer.page_bytes_max));
             }
             let Some(full) = levels[level].push(child.row()) else { return Ok(()) };
-            child = self.inner(level as u8 + 1, &full, false).await?;
+            child = self.write(level as u8 + 1, &full, false).await?;
             level += 1;
         }
     }
@@ -306,12 +282,12 @@ impl<'a, 'b> Merger<'a, 'b> {
         let mut level = 0;
         while level < levels.len() {
             let top = level + 1 == levels.len();
-            let mut pages = levels[level].flush();
+            let pages = levels[level].flush();
             if top && pages.len() == 1 && pages[0].len() == 1 {
-                return Ok(Some((child_of(&pages.remove(0)[0]), level as u8)));
+                return Ok(Some((Child::from_row(pages[0][0]), level as u8)));
             }
             for rows in pages {
-                let child = self.inner(level as u8 + 1, &rows, false).await?;
+                let child = self.write(level as u8 + 1, &rows, false).await?;
                 self.push_up(&mut levels, level + 1, child).await?;
             }
             level += 1;
@@ -319,13 +295,12 @@ impl<'a, 'b> Merger<'a, 'b> {
         Ok(None)
     }
 
-    fn tree(&self, grown: Grown, page_bytes_before: u64) -> Option<Tree> {
-        let Grown { root, end, entries } = grown;
+    fn tree(&self, root: Option<(Child, u8)>, entries: u64, page_bytes_before: u64) -> Option<Tree> {
         root.map(|(child, level)| Tree {
             page: child.page,
             level,
             first: child.first,
-            end,
+            end: self.end,
             entries,
             blocks: child.blocks,
             page_bytes: (page_bytes_before + self.written_bytes).saturating_sub(self.freed_bytes),
@@ -353,25 +328,24 @@ impl<'a, 'b> Merger<'a, 'b> {
     /// A base without data, for runs whose base was zeroed entirely. The oldest of them cannot take its place, because of its
     /// zeroed ranges. A page needs a row, so this one zeroes the last possible block.
     pub async fn write_empty_base(&mut self) -> Result<Tree, IndexError> {
-        let Child { first, page, blocks } = self.leaf(&[[LBA_MAX - 1, 1, 0, 0, 0, 0, 0]], false).await?;
+        let Child { first, page, blocks } = self.write(0, &[[LBA_MAX - 1, 1, 0, 0, 0, 0, 0]], false).await?;
         Ok(Tree { page, level: 0, first, end: LBA_MAX, entries: 0, blocks, page_bytes: page.footprint() })
     }
 
     async fn merge_tree(&mut self, base: &Tree) -> Result<Option<Tree>, IndexError> {
-        let root = Child { first: base.first, page: base.page, blocks: base.blocks };
         let (mut children, mut level) = if base.level == 0 {
-            let mut packer = Packer::new(self.page_bytes_max);
-            let page = self.pages.tree_page(&self.roots.segments, &base.page, 0).await?;
+            let mut packer = Packer::new(self.writer.page_bytes_max);
+            let page = self.pages.tree_page(&base.page, 0).await?;
             let mut rows = Vec::new();
             if !self.merge_leaf(&page, u64::MAX, &mut rows, &mut packer).await? && !self.is_victim(&base.page) {
                 return Ok(Some(*base));
             }
             packer.hot = self.is_hot(&base.page);
-            self.pack_leaf_rows(&rows, &mut packer).await?;
-            self.flush_leaves(&mut packer).await?;
+            self.pack(0, &rows, &mut packer).await?;
+            self.flush(0, &mut packer).await?;
             (packer.out, 0)
         } else {
-            let (children, changed) = self.merge_inner(root, base.level, u64::MAX).await?;
+            let (children, changed) = self.merge_inner(base.root(), base.level, u64::MAX).await?;
             if !changed && !self.is_victim(&base.page) {
                 return Ok(Some(*base));
             }
@@ -380,16 +354,16 @@ impl<'a, 'b> Merger<'a, 'b> {
         self.free(&base.page);
         while children.len() > 1 {
             level += 1;
-            let mut packer = Packer::new(self.page_bytes_max);
+            let mut packer = Packer::new(self.writer.page_bytes_max);
             packer.hot = self.is_hot(&base.page);
-            self.pack_children(children, level, &mut packer).await?;
-            self.flush_inner(level, &mut packer).await?;
+            self.pack(level, &rows_of(&children), &mut packer).await?;
+            self.flush(level, &mut packer).await?;
             children = packer.out;
         }
         let root = children.pop().map(|child| (child, level));
         let entries = root.map_or(0, |(child, _)| child.blocks);
-        let end = self.end.max(base.end);
-        Ok(self.tree(Grown { root, end, entries }, base.page_bytes))
+        self.end = self.end.max(base.end);
+        Ok(self.tree(root, entries, base.page_bytes))
     }
 
     fn is_hot(&self, page: &PageRef) -> bool {
@@ -397,18 +371,14 @@ impl<'a, 'b> Merger<'a, 'b> {
     }
 
     /// The new children of an inner page that covers everything before `end`, and whether they differ from the old ones.
-    fn merge_inner<'c>(
-        &'c mut self,
+    fn merge_inner(
+        &mut self,
         node: Child,
         level: u8,
         end: u64,
-    ) -> BoxFuture<'c, Result<(Vec<Child>, bool), IndexError>>
-    where
-        'a: 'c,
-        'b: 'c,
-    {
+    ) -> BoxFuture<'_, Result<(Vec<Child>, bool), IndexError>> {
         Box::pin(async move {
-            let page = self.pages.tree_page(&self.roots.segments, &node.page, level).await?;
+            let page = self.pages.tree_page(&node.page, level).await?;
             match level {
                 1 => self.merge_above_leaves(&page, end).await,
                 _ => self.merge_above_inner(&page, level, end).await,
@@ -417,36 +387,35 @@ impl<'a, 'b> Merger<'a, 'b> {
     }
 
     async fn merge_above_leaves(&mut self, page: &Arc<Page>, end: u64) -> Result<(Vec<Child>, bool), IndexError> {
-        let mut packer = Packer::new(self.page_bytes_max);
+        let mut packer = Packer::new(self.writer.page_bytes_max);
         let mut rows = Vec::new();
         let mut any = false;
         let mut ahead = ReadAhead::default();
         for row in 0..page.rows() {
-            let child = page.child(row);
-            let child_end = if row + 1 < page.rows() { page.value(0, row + 1) } else { end };
+            let (child, child_end) = (page.child(row), page.end_of(row, end));
             let moves = self.is_victim(&child.page);
             let touched = moves || self.overlay.peek(child_end).await?.is_some();
             if !touched && !packer.is_small() {
-                self.flush_leaves(&mut packer).await?;
+                self.flush(0, &mut packer).await?;
                 packer.out.push(child);
                 continue;
             }
-            let leaf = ahead.leaf(self.pages, self.roots, page, row).await?;
+            let leaf = ahead.leaf(self.pages, page, row).await?;
             self.read_bytes += child.page.footprint();
             rows.clear();
             let changed = self.merge_leaf(&leaf, child_end, &mut rows, &mut packer).await?;
             if !changed && !moves && !packer.is_small() {
                 // Looked at in vain: nothing of it was touched.
-                self.flush_leaves(&mut packer).await?;
+                self.flush(0, &mut packer).await?;
                 packer.out.push(child);
                 continue;
             }
             any = true;
             packer.hot |= self.is_hot(&child.page);
             self.free(&child.page);
-            self.pack_leaf_rows(&rows, &mut packer).await?;
+            self.pack(0, &rows, &mut packer).await?;
         }
-        self.flush_leaves(&mut packer).await?;
+        self.flush(0, &mut packer).await?;
         Ok((packer.out, any))
     }
 
@@ -456,30 +425,29 @@ impl<'a, 'b> Merger<'a, 'b> {
         level: u8,
         end: u64,
     ) -> Result<(Vec<Child>, bool), IndexError> {
-        let mut packer = Packer::new(self.page_bytes_max);
+        let mut packer = Packer::new(self.writer.page_bytes_max);
         let mut any = false;
         for row in 0..page.rows() {
-            let child = page.child(row);
-            let child_end = if row + 1 < page.rows() { page.value(0, row + 1) } else { end };
+            let (child, child_end) = (page.child(row), page.end_of(row, end));
             // Any page below may lie in a segment that is cleared.
             let touched = !self.victims.is_empty() || self.overlay.peek(child_end).await?.is_some();
             if !touched && !packer.is_small() {
-                self.flush_inner(level - 1, &mut packer).await?;
+                self.flush(level - 1, &mut packer).await?;
                 packer.out.push(child);
                 continue;
             }
             let (children, changed) = self.merge_inner(child, level - 1, child_end).await?;
             if !changed && !self.is_victim(&child.page) && !packer.is_small() {
-                self.flush_inner(level - 1, &mut packer).await?;
+                self.flush(level - 1, &mut packer).await?;
                 packer.out.push(child);
                 continue;
             }
             any = true;
             packer.hot |= self.is_hot(&child.page);
             self.free(&child.page);
-            self.pack_children(children, level - 1, &mut packer).await?;
+            self.pack(level - 1, &rows_of(&children), &mut packer).await?;
         }
-        self.flush_inner(level - 1, &mut packer).await?;
+        self.flush(level - 1, &mut packer).await?;
         Ok((packer.out, any))
     }
 
@@ -500,12 +468,12 @@ impl<'a, 'b> Merger<'a, 'b> {
         while let Some(item) = self.overlay.peek(end).await? {
             self.pass(&item).await?;
             while next < page.rows() && page.value(LBA, next) < item.start {
-                rows.push(page.leaf_row(next));
+                rows.push(page.row(next));
                 next += 1;
             }
             let (mut same, mut stale) = (false, false);
             while next < page.rows() && page.value(LBA, next) < item.end {
-                let row = page.leaf_row(next);
+                let row: LeafRow = page.row(next);
                 if page.version(next) > item.version {
                     // Cannot be (the overlay is newer than the base), but the newest version wins wherever it is found.
                     rows.push(row);
@@ -524,11 +492,11 @@ impl<'a, 'b> Merger<'a, 'b> {
             }
             if rows.len() >= ROWS_MAX {
                 changed = true;
-                self.pack_leaf_rows(rows, packer).await?;
+                self.pack(0, rows, packer).await?;
                 rows.clear();
             }
         }
-        rows.extend((next..page.rows()).map(|row| page.leaf_row(row)));
+        rows.extend((next..page.rows()).map(|row| page.row::<LEAF_COLUMNS>(row)));
         Ok(changed)
     }
 
@@ -540,7 +508,7 @@ impl<'a, 'b> Merger<'a, 'b> {
         rows: &mut Vec<LeafRow>,
         packer: &mut Packer<LEAF_COLUMNS>,
     ) -> Result<bool, IndexError> {
-        let mut older: VecDeque<Item> = (0..page.rows()).map(|row| Item::from_row(&page.leaf_row(row))).collect();
+        let mut older: VecDeque<Item> = (0..page.rows()).map(|row| Item::from_row(&page.row(row))).collect();
         let mut changed = false;
         while let Some(item) = self.overlay.peek(end).await? {
             self.pass(&item).await?;
@@ -565,7 +533,7 @@ impl<'a, 'b> Merger<'a, 'b> {
             }
             (changed, self.added_entries) = (true, self.added_entries + 1);
             if rows.len() >= ROWS_MAX {
-                self.pack_leaf_rows(rows, packer).await?;
+                self.pack(0, rows, packer).await?;
                 rows.clear();
             }
         }
@@ -573,44 +541,31 @@ impl<'a, 'b> Merger<'a, 'b> {
         Ok(changed)
     }
 
-    async fn pack_leaf_rows(&mut self, rows: &[LeafRow], packer: &mut Packer<LEAF_COLUMNS>) -> Result<(), IndexError> {
+    async fn pack<const N: usize>(
+        &mut self,
+        level: u8,
+        rows: &[[u64; N]],
+        packer: &mut Packer<N>,
+    ) -> Result<(), IndexError> {
         for row in rows {
             if let Some(full) = packer.push(*row) {
-                packer.out.push(self.leaf(&full, packer.hot).await?);
+                packer.out.push(self.write(level, &full, packer.hot).await?);
             }
         }
         Ok(())
     }
 
-    async fn pack_children(
-        &mut self,
-        children: Vec<Child>,
-        level: u8,
-        packer: &mut Packer<INNER_COLUMNS>,
-    ) -> Result<(), IndexError> {
-        for child in children {
-            if let Some(full) = packer.push(child.row()) {
-                packer.out.push(self.inner(level, &full, packer.hot).await?);
-            }
-        }
-        Ok(())
-    }
-
-    async fn flush_leaves(&mut self, packer: &mut Packer<LEAF_COLUMNS>) -> Result<(), IndexError> {
+    async fn flush<const N: usize>(&mut self, level: u8, packer: &mut Packer<N>) -> Result<(), IndexError> {
         for rows in packer.flush() {
-            packer.out.push(self.leaf(&rows, packer.hot).await?);
+            packer.out.push(self.write(level, &rows, packer.hot).await?);
         }
         packer.hot = false;
         Ok(())
     }
+}
 
-    async fn flush_inner(&mut self, level: u8, packer: &mut Packer<INNER_COLUMNS>) -> Result<(), IndexError> {
-        for rows in packer.flush() {
-            packer.out.push(self.inner(level, &rows, packer.hot).await?);
-        }
-        packer.hot = false;
-        Ok(())
-    }
+fn rows_of(children: &[Child]) -> Vec<InnerRow> {
+    children.iter().map(Child::row).collect()
 }
 
 /// Reads the leaves of one inner page; several at once while every next one is wanted.
@@ -622,7 +577,7 @@ struct ReadAhead {
 }
 
 impl ReadAhead {
-    async fn leaf(&mut self, pages: &Pages, roots: &Roots, parent: &Page, row: usize) -> Result<Arc<Page>, IndexError> {
+    async fn leaf(&mut self, pages: &Pages, parent: &Page, row: usize) -> Result<Arc<Page>, IndexError> {
         if row != self.next {
             self.leaves.clear();
             self.streak = 0;
@@ -633,14 +588,8 @@ impl ReadAhead {
             let count = if self.streak > 2 { LEAVES_AHEAD.min(2 * self.streak) } else { 1 };
             let rows = row..parent.rows().min(row + count);
             let children: Vec<PageRef> = rows.map(|row| parent.child(row).page).collect();
-            self.leaves.extend(pages.tree_pages(&roots.segments, &children, 0).await?);
+            self.leaves.extend(pages.tree_pages(&children, 0).await?);
         }
         Ok(self.leaves.pop_front().expect("the wanted leaf was read"))
     }
-}
-
-fn child_of(row: &InnerRow) -> Child {
-    let [first, number, offset, bytes, crc, blocks] = *row;
-    let page = PageRef { number, offset: offset as u32, bytes: bytes as u32, crc: xsan_types::Crc32c(crc as u32) };
-    Child { first, page, blocks }
 }

@@ -14,7 +14,7 @@ use super::overlay::{DeltaCursor, Overlay, TreeCursor};
 use super::pages::{Held, Pages, Roots};
 use super::plan::{Plan, Planner, Step, Upkeep};
 use super::rewrite::Rewriter;
-use super::segments::{NextList, Segments};
+use super::segments::NextList;
 use super::sorted::Sorted;
 use super::writer::Writer;
 use super::{Index, State, live_pages, lookup};
@@ -26,7 +26,7 @@ use xsan_env::yield_now;
 use xsan_types::{BlockRange, CheckpointRef, Lba, SegmentName, Version};
 
 /// Items between two chances for other tasks.
-const ITEMS_PER_TURN: usize = 1024;
+const ITEMS_PER_YIELD: usize = 1024;
 
 /// A built checkpoint that waits for the register.
 pub(super) struct Built {
@@ -64,13 +64,6 @@ pub(super) struct PlannedList {
     origins: Vec<Origin>,
 }
 
-impl State {
-    /// A root with corrections proves that every host can read them.
-    fn can_correct(&self) -> bool {
-        self.allows_corrections || !self.roots.root.corrections.is_empty()
-    }
-}
-
 /// Takes freed bytes off the segments they lay in.
 fn settle_freed(segments: &mut BTreeMap<u64, IndexSegment>, freed: &BTreeMap<u64, u64>) -> Result<(), IndexError> {
     for (&number, &bytes) in freed {
@@ -98,17 +91,17 @@ impl Index {
         if !state.damage.is_empty() {
             return Plan::least(delta, roots);
         }
-        let compacts = !state.is_compaction_futile || !delta.is_empty() || upkeep == Upkeep::Room;
+        let compacts = !state.is_compaction_futile || !delta.is_empty() || upkeep == Upkeep::Space;
         let planner = Planner {
             policy: &self.policy,
             roots,
             upkeep,
             unpinned: if compacts { state.unpinned_index() } else { Vec::new() },
             unwanted,
-            prepares_pin: state.expects_pin && state.can_pack && !state.reads_less,
+            prepares_pin: state.expects_pin && !state.reads_less,
             is_hurried,
             is_pool_full,
-            frees_by_merging: is_migrating || !state.can_pack,
+            frees_by_merging: is_migrating,
         };
         drop(state);
         planner.plan(delta)
@@ -123,11 +116,6 @@ impl Index {
     /// Whether the last checkpoint has postponed changes of the live list.
     pub(crate) fn is_list_behind(&self) -> bool {
         self.state().segments.is_behind()
-    }
-
-    /// Permits corrections to the live list.
-    pub(crate) fn allow_corrections(&self) {
-        self.state().allows_corrections = true;
     }
 
     /// Whether it is merged in steps, and its victims are packed.
@@ -163,20 +151,20 @@ impl Index {
             true => self.plan(&roots, &frozen, upkeep, self.is_hurried.load(Ordering::Relaxed)),
             false => Plan { victims: damage.segments(), step: Some(Step::Compact), ..Plan::least(&frozen, &roots) },
         };
-        let pages = self.pages();
+        let pages = self.pages_of(Arc::clone(&roots));
         let mut recorded = || self.record(names());
-        let mut writer = Writer::new(&pages.store, &pages.cache, &mut recorded);
-        let mut new = self.write_delta(&pages, &roots, Arc::clone(&frozen), &plan, &mut writer).await?;
-        self.do_step(&pages, &roots, &plan, &damage, &mut new, &mut writer).await?;
+        let mut writer = Writer::new(&pages, self.policy.page_bytes_max, &mut recorded);
+        let mut new = self.write_delta(Arc::clone(&frozen), &plan, &mut writer).await?;
+        self.do_step(&plan, &damage, &mut new, &mut writer).await?;
         let (trees, draining): (Vec<Tree>, Vec<bool>) =
             new.trees.iter().map(|&(tree, is_draining)| (tree, is_draining || plan.drains_all)).unzip();
         let blocks: u64 = trees.iter().map(|tree| tree.blocks).sum();
-        let moved = live_pages::read_moved(&pages, &roots, &plan.victims, &damage.segments()).await?;
+        let moved = live_pages::read_moved(&pages, &plan.victims, &damage.segments()).await?;
         // A segment that is alive and counted as dead would be lost.
         let list = match self.next_list(border, &new.counts, &moved) {
             Ok(list) if list.lines.tally.entries == blocks => list,
             _ => {
-                self.recount(&pages, &roots).await?;
+                self.recount(&pages).await?;
                 self.next_list(border, &new.counts, &moved)?
             }
         };
@@ -188,7 +176,7 @@ impl Index {
         let zeroed_blocks =
             if plan.drains_all { 0 } else { roots.zeroed_blocks.saturating_add(frozen.zeroed_blocks()) };
         let next = Next { border, horizon, trees, zeroed_blocks, draining, list, alive: None, freed };
-        let (built, at) = self.finish_build(&roots, next, writer).await?;
+        let (built, at) = self.finish_build(next, writer).await?;
         let stored = |roots: &Roots| roots.segments.values().map(|one| one.bytes).fold(0, u64::saturating_add);
         if plan.step.is_some() || !frozen.is_empty() {
             self.state().is_compaction_futile =
@@ -201,7 +189,7 @@ impl Index {
     pub(crate) fn evict_replaced(&self) -> impl Future<Output = ()> + use<> {
         let (cache, replaced) = (Arc::clone(&self.cache), std::mem::take(&mut self.state().replaced));
         async move {
-            for keys in replaced.chunks(ITEMS_PER_TURN) {
+            for keys in replaced.chunks(ITEMS_PER_YIELD) {
                 keys.iter().for_each(|key| cache.remove(*key));
                 yield_now().await;
             }
@@ -217,10 +205,10 @@ impl Index {
     /// Writes the live list and the root.
     pub(super) async fn finish_build(
         &self,
-        roots: &Roots,
         next: Next,
         mut writer: Writer<'_>,
     ) -> Result<(Built, CheckpointRef), IndexError> {
+        let roots = &*writer.pages.roots;
         let Next { border, horizon, trees, zeroed_blocks, draining, list, alive, mut freed } = next;
         let PlannedList { lines: list, pages, origins } = list;
         for page in &pages.freed {
@@ -293,40 +281,33 @@ impl Index {
 
     async fn write_delta(
         &self,
-        pages: &Pages,
-        roots: &Arc<Roots>,
         frozen: Arc<Delta>,
         plan: &Plan,
         writer: &mut Writer<'_>,
     ) -> Result<NewTrees, IndexError> {
+        let (pages, roots) = (writer.pages, &*writer.pages.roots);
         let trees = &roots.root.trees;
         let erased = !trees.is_empty() && trees.iter().all(|tree| frozen.zeroes_cover(tree.first, tree.end));
-        let stale = self.stale_copies(pages, roots, &frozen, erased).await?;
+        let stale = self.stale_copies(pages, &frozen, erased).await?;
 
-        let page_bytes_max = self.policy.page_bytes_max;
         let cursor = DeltaCursor::new(frozen, &stale).await;
         if erased || trees.is_empty() {
             // Nothing below is left: no page of it need be read.
             let unfetched = if roots.at.is_none() { self.unfetched_bounds() } else { 0..0 };
             let overlay = Overlay::new(cursor, Vec::new()).over_unfetched(unfetched);
-            let mut merger = Merger::new(pages, roots, writer, overlay, BTreeSet::new(), page_bytes_max);
+            let mut merger = Merger::new(writer, overlay, BTreeSet::new());
             let tree = merger.write_run(false).await?;
             let freed = if erased { self.all_tree_bytes(roots) } else { BTreeMap::new() };
             let mut counts = merger.counts.finish();
             if erased {
-                self.erase_counts(&mut counts);
+                self.add_counts(&mut counts, -1);
             }
-            return Ok(NewTrees {
-                trees: tree.map(|tree| (tree, false)).into_iter().collect(),
-                untouched: 0,
-                counts,
-                freed,
-            });
+            let trees = tree.map(|tree| (tree, false)).into_iter().collect();
+            return Ok(NewTrees { trees, untouched: 0, counts, freed });
         }
         let runs = &trees[..plan.runs];
-        let cursors = runs.iter().map(|tree| TreeCursor::new(pages.clone(), Arc::clone(roots), tree)).collect();
-        let mut merger =
-            Merger::new(pages, roots, writer, Overlay::new(cursor, cursors), plan.victims.clone(), page_bytes_max);
+        let cursors = runs.iter().map(|tree| TreeCursor::new(pages, tree, 0)).collect();
+        let mut merger = Merger::new(writer, Overlay::new(cursor, cursors), plan.victims.clone());
         let (tree, replaced) = if plan.into_base {
             (merger.merge_base(&trees[trees.len() - 1]).await?, trees.len())
         } else {
@@ -341,18 +322,16 @@ impl Index {
     /// A step leaves the tree of the delta alone, because its pages cannot be read before they are sealed.
     async fn do_step(
         &self,
-        pages: &Pages,
-        roots: &Arc<Roots>,
         plan: &Plan,
         damage: &Damage,
         new: &mut NewTrees,
         writer: &mut Writer<'_>,
     ) -> Result<(), IndexError> {
-        let (first, page_bytes_max) = (new.trees.len() - new.untouched, self.policy.page_bytes_max);
+        let first = new.trees.len() - new.untouched;
         match plan.step.filter(|_| new.untouched > 0) {
             None => {}
             Some(Step::Compact) => {
-                let mut rewriter = Rewriter::new(pages, roots, writer, damage, page_bytes_max, &mut new.freed);
+                let mut rewriter = Rewriter::new(writer, damage, &mut new.freed);
                 rewriter.choose(&plan.victims).await;
                 for (tree, _) in &mut new.trees[first..] {
                     *tree = rewriter.tree(tree).await?;
@@ -361,12 +340,9 @@ impl Index {
             Some(Step::Merge(position)) => {
                 let at = first + position - plan.runs;
                 let ((run, _), (older, is_draining)) = (new.trees[at], new.trees[at + 1]);
-                let overlay = Overlay::of_tree(pages, roots, &run);
-                let mut merger = Merger::new(pages, roots, writer, overlay, BTreeSet::new(), page_bytes_max);
-                // Without corrections, a step may rewrite the whole live list, which must not become its main cost.
-                let list_bytes = if self.state().can_correct() { 0 } else { roots.live_list_bytes() };
-                let bytes = self.policy.step_bytes.max(list_bytes);
-                merger.budget = Some(Budget { bytes, is_hurried: &self.is_hurried });
+                let overlay = Overlay::of_tree(writer.pages, &run);
+                let mut merger = Merger::new(writer, overlay, BTreeSet::new());
+                merger.budget = Some(Budget { bytes: self.policy.step_bytes, is_hurried: &self.is_hurried });
                 let merged = match at + 2 == new.trees.len() {
                     true => merger.merge_base(&older).await?,
                     false => merger.merge_run(&older).await?,
@@ -379,7 +355,7 @@ impl Index {
                 let Merger { counts, freed, .. } = merger;
                 counts.finish().into_iter().for_each(|(number, by)| *new.counts.entry(number).or_default() += by);
                 freed.into_iter().for_each(|(number, bytes)| *new.freed.entry(number).or_default() += bytes);
-                let mut rewriter = Rewriter::new(pages, roots, writer, damage, page_bytes_max, &mut new.freed);
+                let mut rewriter = Rewriter::new(writer, damage, &mut new.freed);
                 let rest = rewriter.without_prefix(&run, reached, entries).await?;
                 let pair = [rest.map(|rest| (rest, true)), merged.map(|merged| (merged, is_draining))];
                 new.trees.splice(at..at + 2, pair.into_iter().flatten());
@@ -392,19 +368,18 @@ impl Index {
     async fn stale_copies(
         &self,
         pages: &Pages,
-        roots: &Arc<Roots>,
         frozen: &Arc<Delta>,
         erased: bool,
     ) -> Result<BTreeSet<u64>, IndexError> {
-        let mut stale = BTreeSet::new();
-        if frozen.oldest_data.is_none_or(|oldest| oldest > roots.horizon()) {
+        let (mut stale, horizon) = (BTreeSet::new(), pages.roots.horizon());
+        if frozen.oldest_data.is_none_or(|oldest| oldest > horizon) {
             return Ok(stale);
         }
-        for (turn, lba) in Sorted::of(frozen.blocks()).await.enumerate() {
-            if turn % ITEMS_PER_TURN == ITEMS_PER_TURN - 1 {
+        for (done, lba) in Sorted::of(frozen.blocks()).await.enumerate() {
+            if done % ITEMS_PER_YIELD == ITEMS_PER_YIELD - 1 {
                 yield_now().await;
             }
-            let Some((copied, _)) = frozen.get(lba).filter(|(version, _)| *version <= roots.horizon()) else {
+            let Some((copied, _)) = frozen.get(lba).filter(|(version, _)| *version <= horizon) else {
                 continue;
             };
             if erased {
@@ -413,7 +388,7 @@ impl Index {
             }
             let mut found = [Found::Hole];
             let range = BlockRange { start: Lba(lba), count: 1 };
-            match lookup_trees(pages, roots, &[(lba, lba + 1)], range, &mut found).await {
+            match lookup_trees(pages, &[(lba, lba + 1)], range, &mut found).await {
                 // The copy is dropped. The lost entry keeps the source listed.
                 Err(IndexError::Lost { .. }) => {}
                 looked_up => _ = looked_up?,
@@ -438,10 +413,10 @@ impl Index {
         freed
     }
 
-    /// All trees went: every count starts from nothing.
-    pub(super) fn erase_counts(&self, counts: &mut BTreeMap<u64, i64>) {
-        for (number, live) in self.state().segments.live_counts() {
-            *counts.entry(number).or_default() -= i64::try_from(live).unwrap_or(i64::MAX);
+    /// Adds the counts of the installed trees, or with a `sign` of -1 takes them off.
+    pub(super) fn add_counts(&self, counts: &mut BTreeMap<u64, i64>, sign: i64) {
+        for line in self.state().segments.all_lines().iter().filter(|line| line.live > 0 && !line.is_pack()) {
+            *counts.entry(line.number).or_default() += sign * i64::try_from(line.live).unwrap_or(i64::MAX);
         }
     }
 
@@ -452,11 +427,10 @@ impl Index {
         moved: &Moved,
     ) -> Result<PlannedList, IndexError> {
         let state = self.state();
-        let (segments, can_correct) = (&state.segments, state.can_correct());
-        let bulk_max = if can_correct { self.policy.bulk_lines() } else { usize::MAX };
+        let (segments, bulk_max) = (&state.segments, self.policy.bulk_lines());
         let lines =
             segments.next(border, counts, &state.pins, bulk_max).map_err(|number| IndexError::Unlisted { number })?;
-        let pages = ListPlanner::new(&self.policy, &state.roots.root, segments, &lines).plan(moved, can_correct);
+        let pages = ListPlanner::new(&self.policy, &state.roots.root, segments, &lines).plan(moved);
         let (mut origins, mut first) = (Vec::new(), 0);
         for origin in self.origins.others() {
             origins.extend(segments.next_lines(&lines, first..=origin.last).next().map(|_| *origin));
@@ -466,11 +440,11 @@ impl Index {
     }
 
     /// Counts what the installed trees refer to anew, because the list is wrong.
-    async fn recount(&self, pages: &Pages, roots: &Arc<Roots>) -> Result<(), IndexError> {
+    async fn recount(&self, pages: &Pages) -> Result<(), IndexError> {
         tracing::error!(volume = %self.volume, "the count of live blocks was wrong; recounting");
         let mut counts = Counts::default();
-        for tree in &roots.root.trees {
-            let mut cursor = TreeCursor::new(pages.clone(), Arc::clone(roots), tree);
+        for tree in &pages.roots.root.trees {
+            let mut cursor = TreeCursor::new(pages, tree, 0);
             while let Some(item) = cursor.next().await? {
                 if item.data {
                     counts.enter(item.place.number);
@@ -485,15 +459,14 @@ impl Index {
 /// Answers blocks from the trees alone. Returns how often it had to read.
 pub(super) async fn lookup_trees(
     pages: &Pages,
-    roots: &Arc<Roots>,
     open: &[(u64, u64)],
     range: BlockRange,
     out: &mut [Found],
 ) -> Result<u64, IndexError> {
     let (mut held, mut reads) = (Held::new(), 0);
-    let mut sweep = lookup::Sweep::new(pages, roots, open);
-    while let Err(missing) = sweep.fill(range.start.0, out, &held)? {
-        pages.fetch(roots, missing, sweep.end().min(LBA_MAX), &mut held).await?;
+    let mut sweep = lookup::Sweep::new(pages, open);
+    while let Err(stop) = sweep.fill(range.start.0, out, &held) {
+        pages.fetch(stop, sweep.end().min(LBA_MAX), &mut held).await?;
         reads += 1;
     }
     Ok(reads)
@@ -532,12 +505,4 @@ async fn write_root(mut root: Root, mut writer: Writer<'_>) -> Result<(Root, Che
         border: root.border,
     };
     Ok((root, checkpoint))
-}
-
-impl Segments {
-    /// Listed data segments and their counts.
-    pub fn live_counts(&self) -> Vec<(u64, u64)> {
-        let referenced = self.all_lines().iter().filter(|line| line.live > 0 && !line.is_pack());
-        referenced.map(|line| (line.number, line.live)).collect()
-    }
 }

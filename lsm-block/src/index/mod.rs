@@ -7,7 +7,7 @@
 //! What the owner promises, and the index relies on:
 //! - At [`Index::freeze`] everything with a version up to the newest applied one has been applied. So a later change with
 //!   such a version is a copy of known bytes (re-sealed, cleaned); it counts only while that version is still current.
-//! - Segments of frozen changes are sealed ([`Index::segment_sealed`]) before [`Index::build_checkpoint`].
+//! - Segments of frozen changes are sealed ([`Index::list_segment`]) before [`Index::build_checkpoint`].
 //! - A segment below the border holds nothing that was first applied after the freeze. (Checked; replay would miss it.)
 //!
 //! Reading order: [`entry`], [`delta`], [`pins`], [`origins`], [`segments`], [`mod@format`], [`pages`], [`lookup`], [`overlay`],
@@ -64,8 +64,8 @@ pub use format::{PAGE_MAGIC, ROOT_MAGIC};
 pub use garbage::PassLimits;
 pub(crate) use garbage::{Cleanable, LIVE_PART_MAX};
 pub(crate) use ledger::Sample;
-pub(crate) use missing::GroupHoles;
-pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
+pub(crate) use missing::{GroupHoles, holes_of, mask_of};
+pub(crate) use newest::{NewestChange, begins_index_segment};
 pub(crate) use packed::Packed;
 pub(crate) use packs::Forward;
 pub use packs::{MapRef, SegmentLocation};
@@ -79,8 +79,9 @@ use crate::segment::tags::Protection;
 use crate::store::SegmentStore;
 use checkpoint::Built;
 use damage::Damage;
-use delta::{Delta, REGION_BLOCKS};
-use format::{Location, PAGE_ALIGN, Root};
+pub(crate) use delta::Delta;
+use delta::REGION_BLOCKS;
+use format::{LiveRow, Location, PAGE_ALIGN, Root};
 use lookup::{InDelta, Runs, Sweep};
 use origins::Origins;
 use pages::{Held as HeldPages, Pages, Roots};
@@ -122,6 +123,7 @@ pub struct Index {
     is_hurried: AtomicBool,
 }
 
+#[derive(Default)]
 struct State {
     /// Changes since the last freeze.
     active: Delta,
@@ -139,10 +141,6 @@ struct State {
     usage: Usage,
     scanned: Scanned,
     policy: Policy,
-    /// Every host can read packs.
-    can_pack: bool,
-    /// Every host can read corrections to the live list.
-    allows_corrections: bool,
     /// A compaction step has made as much garbage of inner pages as it has freed, and no entry has changed since.
     is_compaction_futile: bool,
     /// The next checkpoint will be pinned.
@@ -161,32 +159,6 @@ struct State {
 }
 
 impl State {
-    fn new(segments: Segments, roots: Roots) -> Self {
-        Self {
-            active: Delta::new(roots.horizon()),
-            frozen: None,
-            unfetched: roots.root.unfetched.clone(),
-            frozen_unfetched: None,
-            scanned: Scanned::new(&roots),
-            policy: Policy::default(),
-            roots: Arc::new(roots),
-            segments,
-            pins: Pins::default(),
-            usage: Usage::default(),
-            can_pack: false,
-            allows_corrections: false,
-            is_compaction_futile: false,
-            expects_pin: false,
-            flattens: false,
-            reads_less: false,
-            damage: Damage::default(),
-            built: None,
-            drawn: Vec::new(),
-            dead: Vec::new(),
-            replaced: Vec::new(),
-        }
-    }
-
     /// Blocks that were holes in the last checkpoint, at most.
     fn newer_blocks(&self) -> u64 {
         (self.active.new_blocks() + self.frozen.as_ref().map_or(0, |frozen| frozen.new_blocks())) as u64
@@ -219,18 +191,21 @@ impl Index {
     /// The index of a volume that never had a checkpoint: all holes.
     pub fn new(volume: VolumeId, store: Arc<dyn SegmentStore>, cache: Arc<PageCache>) -> Self {
         let origins = Origins::new(volume, &[]);
-        let state = Mutex::new(State::new(Segments::new(origins.clone()), Roots::new(None, Root::default())));
-        Self {
-            volume,
-            origins,
-            store,
-            cache,
-            policy: Policy::default(),
-            state,
-            counting: <_>::default(),
-            scanning: <_>::default(),
-            is_hurried: <_>::default(),
-        }
+        Self::of(volume, Pages { origins, store, cache, roots: Arc::default() }, &[])
+    }
+
+    /// The index of a checkpoint whose live list has these `rows`.
+    fn of(volume: VolumeId, Pages { origins, store, cache, roots }: Pages, rows: &[LiveRow]) -> Self {
+        let state = Mutex::new(State {
+            active: Delta::new(roots.horizon()),
+            unfetched: roots.root.unfetched.clone(),
+            scanned: Scanned::new(&roots),
+            segments: Segments::load(origins.clone(), &roots.root, rows),
+            roots,
+            ..State::default()
+        });
+        let (policy, counting, scanning, is_hurried) = Default::default();
+        Self { volume, origins, store, cache, policy, state, counting, scanning, is_hurried }
     }
 
     /// With another policy for its checkpoints.
@@ -266,50 +241,43 @@ impl Index {
         has_live_list: bool,
     ) -> Result<Self, IndexError> {
         let SegmentName { number, volume: writer, .. } = root.segment;
-        let (pages, roots) = open_root(&store, &cache, root).await?;
-        let rows = if has_live_list { live_pages::read(&pages, &roots, 0).await? } else { Vec::new() };
-        let mut origins = pages.origins;
+        let mut pages = open_root(&store, &cache, root).await?;
+        let rows = if has_live_list { live_pages::read(&pages, 0).await? } else { Vec::new() };
         if writer != volume {
             let last = rows.last().map_or(0, |row| row[0]).max(number);
-            origins = origins.of_clone(volume, last);
+            pages.origins = pages.origins.of_clone(volume, last);
         }
-        let mut segments = Segments::load(origins.clone(), &roots.root, &rows);
+        let index = Self::of(volume, pages, &rows);
         drop(rows);
         if writer != volume {
-            segments.drop_dead();
+            index.state().segments.drop_dead();
         }
-        let mut state = State::new(segments, roots);
-        state.update_usage();
-        let state = Mutex::new(state);
-        Ok(Self {
-            volume,
-            origins,
-            store,
-            cache,
-            policy: Policy::default(),
-            state,
-            counting: <_>::default(),
-            scanning: <_>::default(),
-            is_hurried: <_>::default(),
-        })
+        index.state().update_usage();
+        Ok(index)
     }
 
     /// The trees of any checkpoint of the volume, without its live list.
-    async fn open_root(&self, root: CheckpointRef) -> Result<(Pages, Arc<Roots>), IndexError> {
-        let installed = Arc::clone(&self.state().roots);
-        if installed.at == Some(root) {
-            return Ok((self.pages(), installed));
-        }
-        let (pages, roots) = open_root(&self.store, &self.cache, root).await?;
-        Ok((pages, Arc::new(roots)))
+    async fn open_root(&self, root: CheckpointRef) -> Result<Pages, IndexError> {
+        let installed = self.pages();
+        if installed.roots.at == Some(root) { Ok(installed) } else { open_root(&self.store, &self.cache, root).await }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("index lock")
     }
 
+    /// Those of the installed checkpoint.
     fn pages(&self) -> Pages {
-        Pages { origins: self.origins.clone(), store: Arc::clone(&self.store), cache: Arc::clone(&self.cache) }
+        let roots = Arc::clone(&self.state().roots);
+        self.pages_of(roots)
+    }
+
+    fn pages_of(&self, roots: Arc<Roots>) -> Pages {
+        Pages { origins: self.origins.clone(), store: Arc::clone(&self.store), cache: Arc::clone(&self.cache), roots }
+    }
+
+    fn is_installed(&self, pages: &Pages) -> bool {
+        Arc::ptr_eq(&pages.roots, &self.state().roots)
     }
 
     /// Enters changes. The newest version of a block wins, whatever the order; of equal versions the later place.
@@ -346,9 +314,7 @@ impl Index {
         if rest.open.is_empty() {
             return true;
         }
-        let pages = self.pages();
-        let mut sweep = Sweep::new(&pages, &roots, &rest.open);
-        let done = matches!(sweep.fill(range.start.0, out, &HeldPages::new()), Ok(Ok(())));
+        let done = Sweep::new(&self.pages_of(roots), &rest.open).fill(range.start.0, out, &HeldPages::new()).is_ok();
         lookup::settle_copies(range.start.0, &rest.copies, out);
         done
     }
@@ -364,13 +330,14 @@ impl Index {
             if rest.open.is_empty() {
                 return Ok(());
             }
-            match checkpoint::lookup_trees(&self.pages(), &roots, &rest.open, range, out).await {
+            let pages = self.pages_of(roots);
+            match checkpoint::lookup_trees(&pages, &rest.open, range, out).await {
                 Ok(_) => {
                     lookup::settle_copies(range.start.0, &rest.copies, out);
                     return Ok(());
                 }
                 // A page of a replaced checkpoint was deleted under this look-up: the new one has the answer.
-                Err(_) if !Arc::ptr_eq(&roots, &self.state().roots) => {}
+                Err(_) if !self.is_installed(&pages) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -383,30 +350,29 @@ impl Index {
     /// A page cannot be read.
     pub async fn status(&self, range: BlockRange, runs_max: usize) -> Result<Vec<StatusRun>, IndexError> {
         loop {
-            let roots = Arc::clone(&self.state().roots);
+            let pages = self.pages();
             match self.status_once(range, runs_max).await {
                 // See `lookup`.
-                Err(_) if !Arc::ptr_eq(&roots, &self.state().roots) => {}
+                Err(_) if !self.is_installed(&pages) => {}
                 result => return result,
             }
         }
     }
 
     async fn status_once(&self, range: BlockRange, runs_max: usize) -> Result<Vec<StatusRun>, IndexError> {
-        let pages = self.pages();
         let mut runs = Runs::new(range.start.0, runs_max);
         let (mut at, end) = (range.start.0, range.end().0);
         while at < end && !runs.is_full() {
             let (pieces, reached, roots) = self.status_pieces(at, end);
             at = reached;
+            let pages = self.pages_of(roots);
             for piece in pieces {
                 match piece {
                     Piece::Known { start, end, hole } => runs.add(start, end, hole),
                     Piece::InTrees { start, end } => {
-                        let mut held = HeldPages::new();
-                        let mut sweep = Sweep::new(&pages, &roots, &[(start, end)]);
-                        while let Err(missing) = sweep.runs(&mut runs, &held)? {
-                            pages.fetch(&roots, missing, sweep.end(), &mut held).await?;
+                        let (mut sweep, mut held) = (Sweep::new(&pages, &[(start, end)]), HeldPages::new());
+                        while let Err(stop) = sweep.runs(&mut runs, &held) {
+                            pages.fetch(stop, sweep.end(), &mut held).await?;
                         }
                     }
                 }
@@ -456,12 +422,7 @@ impl Index {
     }
 
     /// A data segment entered the live list. Idempotent: a listed one stays as it is.
-    pub fn segment_sealed(&self, sealed: SealedSegment, holes: Vec<ShardIndex>) {
-        self.list_segment(sealed, &holes, Protection::Plain);
-    }
-
-    /// The same for one that may have encrypted blocks.
-    pub(crate) fn list_segment(&self, sealed: SealedSegment, holes: &[ShardIndex], protection: Protection) {
+    pub fn list_segment(&self, sealed: SealedSegment, holes: &[ShardIndex], protection: Protection) {
         self.state().segments.sealed(&sealed, holes, protection);
     }
 
@@ -487,7 +448,7 @@ impl Index {
 
     /// Positions that some listed segment misses.
     pub fn missing(&self) -> BTreeSet<(PgId, ShardIndex)> {
-        let of_group = |holes: GroupHoles| holes.positions().into_iter().map(move |index| (holes.pg, index));
+        let of_group = |holes: GroupHoles| holes_of(holes.mask).into_iter().map(move |index| (holes.pg, index));
         self.holes().into_iter().flat_map(of_group).collect()
     }
 
@@ -730,7 +691,7 @@ async fn open_root(
     store: &Arc<dyn SegmentStore>,
     cache: &Arc<PageCache>,
     root: CheckpointRef,
-) -> Result<(Pages, Roots), IndexError> {
+) -> Result<Pages, IndexError> {
     let SegmentName { number, volume, .. } = root.segment;
     let wrong = |error| IndexError::Page { number, offset: root.root_offset, error };
     let bytes = pages::read_root(&**store, root).await?;
@@ -739,8 +700,8 @@ async fn open_root(
     if parsed.border != root.border {
         return Err(wrong(PageError::Misplaced));
     }
-    let origins = Origins::new(volume, &parsed.origins);
-    Ok((Pages { origins, store: Arc::clone(store), cache: Arc::clone(cache) }, Roots::new(Some(root), parsed)))
+    let (origins, roots) = (Origins::new(volume, &parsed.origins), Arc::new(Roots::new(Some(root), parsed)));
+    Ok(Pages { origins, store: Arc::clone(store), cache: Arc::clone(cache), roots })
 }
 
 #[cfg(test)]

@@ -26,10 +26,8 @@ impl Index {
         let past = Self::open(self.volume, Arc::clone(&self.store), Arc::clone(&self.cache), to).await?;
         let past_roots = Arc::clone(&past.state().roots);
         let mut counts = BTreeMap::new();
-        for (number, live) in past.state().segments.live_counts() {
-            *counts.entry(number).or_default() += i64::try_from(live).unwrap_or(i64::MAX);
-        }
-        self.erase_counts(&mut counts);
+        past.add_counts(&mut counts, 1);
+        self.add_counts(&mut counts, -1);
         let next = Next {
             border,
             horizon: frozen.newest.max(roots.horizon()),
@@ -40,10 +38,10 @@ impl Index {
             alive: Some(alive_pages(past.all_tree_bytes(&past_roots), &roots)),
             freed: BTreeMap::new(),
         };
-        let pages = self.pages();
+        let pages = self.pages_of(roots);
         let mut recorded = || self.record(names());
-        let writer = Writer::new(&pages.store, &pages.cache, &mut recorded);
-        let (built, at) = self.finish_build(&roots, next, writer).await?;
+        let writer = Writer::new(&pages, self.policy.page_bytes_max, &mut recorded);
+        let (built, at) = self.finish_build(next, writer).await?;
         let mut state = self.state();
         state.forget_scans();
         state.usage.ledger.outdate();

@@ -1,9 +1,10 @@
 //! Writes pages into index segments and seals those as they fill.
 
-use super::cache::{PageCache, PageKey};
+use super::cache::PageKey;
 use super::entry::IndexError;
-use super::format::{IndexSegment, Location, PAGE_ALIGN, Page, PageKind, PageRef, encode};
-use crate::store::{Holes, SegmentStore, StoreResult};
+use super::format::{Child, IndexSegment, Location, PAGE_ALIGN, Page, PageKind, PageRef, ZEROES, encode};
+use super::pages::Pages;
+use crate::store::{Holes, StoreResult};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use xsan_env::{Buf, BufMut};
@@ -29,8 +30,10 @@ impl Open {
 
 /// The index segments of one checkpoint.
 pub(super) struct Writer<'a> {
-    store: &'a Arc<dyn SegmentStore>,
-    cache: &'a PageCache,
+    /// Those of the checkpoint that the new one replaces.
+    pub pages: &'a Pages,
+    /// The largest page of a tree.
+    pub page_bytes_max: usize,
     names: &'a mut (dyn FnMut() -> SegmentName + Send),
     open: Option<Open>,
     /// Sealed at this moment; one at a time, while the next one fills.
@@ -43,21 +46,9 @@ pub(super) struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(
-        store: &'a Arc<dyn SegmentStore>,
-        cache: &'a PageCache,
-        names: &'a mut (dyn FnMut() -> SegmentName + Send),
-    ) -> Self {
-        Self {
-            store,
-            cache,
-            names,
-            open: None,
-            sealing: None,
-            segments: BTreeMap::new(),
-            is_run: false,
-            replaced: Vec::new(),
-        }
+    pub fn new(pages: &'a Pages, page_bytes_max: usize, names: &'a mut (dyn FnMut() -> SegmentName + Send)) -> Self {
+        let (open, sealing, segments, replaced) = Default::default();
+        Self { pages, page_bytes_max, names, open, sealing, segments, is_run: false, replaced }
     }
 
     /// Where the next `length` bytes will lie.
@@ -82,12 +73,12 @@ impl<'a> Writer<'a> {
         let at = open.bytes();
         let (mut rest, mut padded) = (bytes, bytes.len().next_multiple_of(PAGE_ALIGN as usize));
         while padded > 0 {
-            let room = (PIECE_BYTES - open.used).min(padded);
-            let data = room.min(rest.len());
+            let step = (PIECE_BYTES - open.used).min(padded);
+            let data = step.min(rest.len());
             open.piece[open.used..open.used + data].copy_from_slice(&rest[..data]);
             rest = &rest[data..];
-            open.used += room;
-            padded -= room;
+            open.used += step;
+            padded -= step;
             if open.used == PIECE_BYTES {
                 let piece = std::mem::replace(&mut open.piece, BufMut::heap(PIECE_BYTES));
                 open.full.push(piece.freeze());
@@ -124,16 +115,27 @@ impl<'a> Writer<'a> {
         let page = self.append(&bytes);
         assert_eq!((page.number, page.offset), (at.number, at.offset), "a page lies where it says");
         // Pages below that contradict each other, although their checksums hold, would do so here again: no root names them.
-        let wrong = |error| IndexError::Page { number: at.number, offset: u64::from(at.offset) * PAGE_ALIGN, error };
-        let parsed = Page::parse(&bytes, kind, level, at).map_err(wrong)?;
+        let parsed = Page::parse(&bytes, kind, level, at).map_err(|error| page.error(error))?;
         let key = PageKey { at, crc: page.crc };
         if self.is_run && kind == PageKind::Leaf {
-            self.cache.insert_summary(key, &parsed);
+            self.pages.cache.insert_summary(key, &parsed);
         }
         if parsed.is_tree() {
-            self.cache.insert(key, Arc::new(parsed), hot);
+            self.pages.cache.insert(key, Arc::new(parsed), hot);
         }
         Ok(page)
+    }
+
+    /// Writes a page of a tree, and returns the pointer to it.
+    pub async fn tree_page<const N: usize>(
+        &mut self,
+        level: u8,
+        rows: &[[u64; N]],
+        hot: bool,
+    ) -> Result<Child, IndexError> {
+        let page = self.page(PageKind::of_tree(level), level, rows, hot).await?;
+        let blocks = rows.iter().map(|row| if level == 0 { u64::from(row[ZEROES] == 0) } else { row[N - 1] });
+        Ok(Child { first: rows[0][0], page, blocks: blocks.fold(0, u64::saturating_add) })
     }
 
     async fn seal(&mut self) -> Result<(), IndexError> {
@@ -145,7 +147,7 @@ impl<'a> Writer<'a> {
             piece.truncate(open.used);
             body.push(piece.freeze());
         }
-        self.sealing = Some((open.name.number, self.store.seal(open.name, body)));
+        self.sealing = Some((open.name.number, self.pages.store.seal(open.name, body)));
         Ok(())
     }
 
@@ -154,7 +156,7 @@ impl<'a> Writer<'a> {
         if let Some((number, sealing)) = self.sealing.take() {
             let holes = sealing.await?;
             let segment = self.segments.get_mut(&number).expect("a sealed segment has pages");
-            segment.holes = holes.0.iter().filter(|hole| hole.0 < 64).fold(0, |mask, hole| mask | 1 << hole.0);
+            segment.holes = super::mask_of(&holes.0);
         }
         Ok(())
     }

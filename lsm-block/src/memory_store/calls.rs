@@ -1,10 +1,10 @@
 //! The calls that the engine makes to a store in memory.
 
-use super::{MemoryStore, NEED_DIVISOR, concat, rows};
+use super::{MemoryStore, SHORTAGE_DIVISOR, concat, rows};
 use crate::segment::Band;
 use crate::store::{
-    Check, Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
-    StoreError, StoreResult, Work,
+    Check, Cooling, GroupLoss, HeldShard, Holes, Home, NewMember, Permit, PoolSpace, RowWriter, SegmentRead,
+    SegmentStore, StoreError, StoreResult, Work,
 };
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
@@ -73,12 +73,7 @@ impl SegmentStore for MemoryStore {
         })
     }
 
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
-        self.record(segment, &data);
-        self.call(Some(member.device), move |state| state.append(member, segment, offset, data))
-    }
-
-    fn append_with(
+    fn append(
         &self,
         member: MemberRef,
         segment: SegmentName,
@@ -121,11 +116,11 @@ impl SegmentStore for MemoryStore {
         self.call(Some(member.device), move |state| state.sealed(member, segment))
     }
 
-    fn trim_manifest(&self, member: MemberRef, border: u64, undecided: Vec<u64>) -> StoreResult<()> {
+    fn trim_manifest(&self, member: MemberRef, border: u64) -> StoreResult<()> {
         self.call(Some(member.device), move |state| {
             state.check_decided(member.volume, border.saturating_sub(1));
             let manifest = &mut state.live(member)?.manifest;
-            manifest.retain(|line| line.name.number >= border || undecided.contains(&line.name.number));
+            manifest.retain(|line| line.name.number >= border);
             Ok(())
         })
     }
@@ -144,28 +139,34 @@ impl SegmentStore for MemoryStore {
         let body = concat(&body);
         assert!(body.len() as u64 <= SEGMENT_BYTES_MAX, "{segment} is too large");
         self.record(segment, &body);
-        let capacity = self.0.faults.lock().expect("faults lock").capacity;
+        let capacity = self.state().test.capacity;
         let fits = capacity.is_none_or(|capacity| self.used() + body.len() <= capacity);
         self.call(None, move |state| if fits { state.seal(segment, body) } else { Err(StoreError::NoSpace) })
     }
 
     fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _: crate::store::CopyOf) -> StoreResult<Holes> {
         let (release, released) = oneshot::channel();
-        let copies = self.0.faults.lock().expect("faults lock").copies.clone();
-        if copies.is_none_or(|copies| copies.try_send(release).is_err()) {
-            return self.seal(segment, body);
-        }
+        let copies = self.state().test.copies.clone();
+        let is_held = copies.is_some_and(|copies| copies.try_send(release).is_ok());
         let store = self.clone();
         Box::pin(async move {
-            released.await.map_err(|_| StoreError::NoSpace)?;
-            store.seal(segment, body).await
+            if is_held {
+                released.await.map_err(|_| StoreError::NoSpace)?;
+            }
+            let (holes, needed) = (store.seal(segment, body).await?, store.0.config.scheme.width());
+            // There are no stand-ins here, so a copy needs every position.
+            if holes.0.is_empty() {
+                Ok(holes)
+            } else {
+                Err(StoreError::TooFew { found: needed - holes.0.len(), needed })
+            }
         })
     }
 
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
         assert!(read.offset.is_multiple_of(BLOCK_BYTES), "reads start at a block");
         assert!(read.length > 0, "reads have a length");
-        self.0.faults.lock().expect("faults lock").reads += 1;
+        self.state().test.reads += 1;
         if self.state().bucket.hangs(&read) {
             return Box::pin(std::future::pending());
         }
@@ -186,7 +187,7 @@ impl SegmentStore for MemoryStore {
                 state.check_garbage(name);
                 state.delete(name);
             }
-            store.0.room.send_modify(|_| {});
+            store.0.limit.send_modify(|_| {});
             Ok(())
         })
     }
@@ -195,7 +196,7 @@ impl SegmentStore for MemoryStore {
         let store = self.clone();
         self.call(None, move |state| {
             segments.into_iter().for_each(|name| state.delete(name));
-            store.0.room.send_modify(|_| {});
+            store.0.limit.send_modify(|_| {});
             Ok(())
         })
     }
@@ -227,39 +228,42 @@ impl SegmentStore for MemoryStore {
     }
 
     fn is_full(&self) -> bool {
-        let room = *self.0.room.borrow();
-        room < usize::MAX && self.used() >= room
+        let limit = *self.0.limit.borrow();
+        limit < usize::MAX && self.used() >= limit
     }
 
     fn shortages(&self) -> watch::Receiver<u64> {
         self.0.shortages.subscribe()
     }
 
-    fn makes_room(&self) -> bool {
+    fn is_freeing_space(&self) -> bool {
         false
     }
 
-    fn make_room(&self) -> Permit {
+    fn begin_freeing(&self) -> Permit {
         Box::new(())
     }
 
-    fn turn(&self, _: Work) -> BoxFuture<'static, Permit> {
+    fn admit(&self, _: Work) -> BoxFuture<'static, Permit> {
         Box::pin(async { Box::new(()) as Permit })
     }
 
-    fn need(&self) -> BoxFuture<'static, Need> {
-        let (room, used) = (*self.0.room.borrow(), self.used());
-        let part = 1.0 - room.saturating_sub(used) as f64 / (room as f64 / NEED_DIVISOR);
-        let (part, spare_bytes, taken) = (part.max(0.0), room.saturating_sub(used) as u64, used as f64 / room as f64);
-        let has_pressure = self.0.faults.lock().expect("faults lock").has_pressure;
-        let (pressure, spare_bytes) = if has_pressure { (1.0, 0) } else { (part, spare_bytes) };
+    fn pool_space(&self) -> BoxFuture<'static, PoolSpace> {
+        let (limit, used) = (*self.0.limit.borrow(), self.used());
+        let shortage = 1.0 - limit.saturating_sub(used) as f64 / (limit as f64 / SHORTAGE_DIVISOR);
+        let (shortage, spare_bytes, taken) =
+            (shortage.max(0.0), limit.saturating_sub(used) as u64, used as f64 / limit as f64);
+        let has_pressure = self.state().test.has_pressure;
+        let (pressure, spare_bytes) = if has_pressure { (1.0, 0) } else { (shortage, spare_bytes) };
         // There is no end of the reserve here.
-        Box::pin(async move { Need { part, pressure, spare_bytes, taken, copy_bytes: u64::MAX, ..Need::default() } })
+        Box::pin(async move {
+            PoolSpace { shortage, pressure, spare_bytes, taken, copy_bytes: u64::MAX, ..PoolSpace::default() }
+        })
     }
 
-    fn room(&self) -> BoxFuture<'static, ()> {
+    fn wait_for_space(&self) -> BoxFuture<'static, ()> {
         let store = self.clone();
-        let mut changes = self.0.room.subscribe();
+        let mut changes = self.0.limit.subscribe();
         Box::pin(async move { while store.is_full() && changes.changed().await.is_ok() {} })
     }
 
@@ -273,23 +277,23 @@ impl SegmentStore for MemoryStore {
     }
 
     fn is_backfilled_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool {
-        self.state().before.get(&(pg.index, index as u8)) == Some(&device)
+        self.state().test.before.get(&(pg.index, index as u8)) == Some(&device)
     }
 
     fn sector(&self, device: DeviceId) -> Option<u32> {
-        self.state().large_sectors.contains_key(&device).then_some(4096)
+        self.state().test.large_sectors.contains_key(&device).then_some(4096)
     }
 
     fn is_avoided(&self, device: DeviceId) -> bool {
-        self.state().leaving.contains(&device)
+        self.state().test.leaving.contains(&device)
     }
 
     fn is_departing(&self, device: DeviceId) -> bool {
-        self.state().departing == Some(device)
+        self.state().test.departing == Some(device)
     }
 
     fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool> {
-        Box::pin(std::future::ready(!self.state().unresponsive.contains(&device)))
+        Box::pin(std::future::ready(!self.state().test.unresponsive.contains(&device)))
     }
 
     fn map_epoch(&self) -> Epoch {
@@ -307,12 +311,12 @@ impl SegmentStore for MemoryStore {
         (0..).zip(state.positions(pg.index)).filter(is_there).count().saturating_sub(state.scheme.k())
     }
 
-    fn fills_at_once(&self) -> usize {
+    fn repairs_at_once(&self) -> usize {
         4
     }
 
-    fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
-        self.call(None, move |state| state.fill_holes(segment, segment_bytes, &holes))
+    fn repair_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
+        self.call(None, move |state| state.repair_holes(segment, segment_bytes, &holes))
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {

@@ -37,7 +37,7 @@ mod tier;
 mod write;
 
 use crate::BlockCache;
-use crate::encryption::{Cipher, EncryptionStatus, Keys, WithKeys};
+use crate::encryption::{Cipher, EncryptionStatus, Keys};
 use crate::error::VolumeError;
 use crate::index::{Held, Index, IndexError, LBA_MAX, PageCache, Policy, ScanTarget, SpaceUse, StatusRun, Upkeep};
 use crate::store::{Registers, SegmentStore};
@@ -97,7 +97,7 @@ pub struct Tuning {
     /// Appends in flight before the next batch waits (and grows).
     pub batches_in_flight: usize,
     /// For so long bands or the journal are tried, to see which is faster (docs/design/writes.md#rows-and-bands).
-    pub way_turn: Duration,
+    pub path_trial: Duration,
     /// The write paths in use.
     pub write_paths: WritePaths,
     /// Segments being sealed before writes wait.
@@ -130,7 +130,7 @@ impl Default for Tuning {
         Self {
             segment_bytes: crate::segment::SEGMENT_BYTES,
             batches_in_flight: 3,
-            way_turn: Duration::from_millis(200),
+            path_trial: Duration::from_millis(200),
             write_paths: WritePaths::default(),
             seals_in_flight: 2,
             io_timeout: Duration::from_secs(60),
@@ -160,6 +160,8 @@ pub struct VolumeConfig {
     pub store: Arc<dyn SegmentStore>,
     /// The registers.
     pub registers: Arc<dyn Registers>,
+    /// The keys of encrypted volumes (docs/design/security.md#encryption).
+    pub keys: Option<Arc<dyn Keys>>,
     /// Index pages of all volumes of this gateway.
     pub cache: Arc<PageCache>,
     /// Blocks that guests of this gateway have read.
@@ -173,16 +175,9 @@ pub struct VolumeConfig {
 }
 
 impl VolumeConfig {
-    /// With the keys of encrypted volumes (docs/design/security.md#encryption). They are attached to `registers`, which must not be
-    /// replaced afterwards.
-    #[must_use]
-    pub fn with_keys(self, keys: Arc<dyn Keys>) -> Self {
-        Self { registers: Arc::new(WithKeys { registers: self.registers, keys }), ..self }
-    }
-
     /// `is_encrypted`: the index says so.
     fn cipher(&self, is_encrypted: bool) -> Cipher {
-        Cipher::new(self.id, self.env.clone(), self.buffers.clone(), self.registers.keys(), is_encrypted)
+        Cipher::new(self.id, self.env.clone(), self.buffers.clone(), self.keys.clone(), is_encrypted)
     }
 
     async fn open_index(&self, volume: VolumeId, root: CheckpointRef) -> Result<Index, IndexError> {
@@ -248,29 +243,25 @@ impl Volume {
 
     /// Sets `flag` from now on whenever its owner task has run, and so may have changed the status. Reads do not set it.
     pub fn report_activity(&self, flag: Arc<std::sync::atomic::AtomicBool>) {
-        self.shared.activity.get_or_init(|| flag);
+        self.shared.settings.activity.get_or_init(|| flag);
     }
 
     /// Lets it defragment data that snapshots share, whenever `has_ample_space` says so.
     pub fn ask_for_space_with(&self, has_ample_space: SpaceQuery) {
-        self.shared.has_ample_space.get_or_init(|| has_ample_space);
+        self.shared.settings.has_ample_space.get_or_init(|| has_ample_space);
     }
 
     /// The map under which devices were asked last, and those that did not answer.
     pub fn asked_last(&self) -> (Epoch, BTreeSet<DeviceId>) {
-        self.shared.asked.lock().expect("asked lock").clone()
+        self.shared.jobs.asked.lock().expect("asked lock").clone()
     }
 
     /// Completes when the volume stops serving, and why.
     pub fn stopped(&self) -> BoxFuture<'static, Health> {
         let mut health = self.shared.health.subscribe();
         Box::pin(async move {
-            loop {
-                let now = health.borrow_and_update().clone();
-                if now.is_final() || health.changed().await.is_err() {
-                    return now;
-                }
-            }
+            let _ = health.wait_for(Health::is_final).await;
+            health.borrow().clone()
         })
     }
 
@@ -295,16 +286,12 @@ impl Volume {
 
     /// Discards whole blocks inside the range.
     pub fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
-        let end = match self.check(offset, length) {
-            // The last partial block of a volume does not exist: sizes are whole blocks.
-            Ok(()) => (offset + length) / BLOCK_BYTES * BLOCK_BYTES,
-            Err(error) => return Box::pin(async move { Err(error) }),
-        };
-        let start = offset.next_multiple_of(BLOCK_BYTES);
-        if start >= end {
-            return Box::pin(async { Ok(()) });
+        if let Err(error) = self.check(offset, length) {
+            return Box::pin(async move { Err(error) });
         }
-        self.shared.submit(Operation::Zero { offset: start, length: end - start, fua })
+        // The last partial block of a volume does not exist: sizes are whole blocks.
+        let (start, end) = (offset.next_multiple_of(BLOCK_BYTES), (offset + length) / BLOCK_BYTES * BLOCK_BYTES);
+        self.zero(start, end.saturating_sub(start), fua)
     }
 
     /// Completes when everything acknowledged before the call is on stable media.
@@ -352,7 +339,7 @@ impl Volume {
     }
 
     /// Reads the blocks of a range, and answers the bytes of those that are lost, in order.
-    /// It fails rather than waits if a host that is away may have one of them.
+    /// It fails rather than waits if a host that is offline may have one of them.
     pub fn unreadable(&self, offset: u64, length: u64) -> Outcome<Vec<Range<u64>>> {
         if let Err(error) = self.check(offset, length) {
             return Box::pin(async move { Err(error) });
@@ -392,13 +379,13 @@ impl Volume {
     /// Writes a checkpoint after which [`Volume::live_bytes`] is exact, but for what changes meanwhile. One that runs already ends first.
     pub fn count_live(&self) -> Outcome<()> {
         let shared = Arc::clone(&self.shared);
-        let checkpoint = shared.submit(Operation::Checkpoint(Upkeep::Room));
+        let checkpoint = shared.submit(Operation::Checkpoint(Upkeep::Space));
         Box::pin(async move {
             checkpoint.await?;
             // The scan outlasts a caller that gives up, whose next attempt then finds the result.
             let (done, scanned) = oneshot::channel();
             shared.env.clone().spawn("volume-scan", async move {
-                let _alone = shared.counting_live.lock().await;
+                let _alone = shared.jobs.counting_live.lock().await;
                 let result = if !done.is_closed() && shared.index.may_hide_entries() {
                     shared.scan(ScanTarget::Installed).await
                 } else {
@@ -417,7 +404,7 @@ impl Volume {
 
     /// A write depends on the space of its garbage: it counts that in the background, and cleans as far as the pool needs it.
     pub fn reclaim(&self) {
-        self.shared.is_recount_requested.store(true, Ordering::Relaxed);
+        self.shared.settings.is_recount_requested.store(true, Ordering::Relaxed);
         self.shared.wake_cleaner();
     }
 
@@ -440,7 +427,7 @@ impl Volume {
 
     /// Whether nothing more of it goes to the pool's bucket. What clones read of it would never come back from there.
     pub fn keep_warm(&self, keeps_warm: bool) {
-        self.shared.keeps_warm.store(keeps_warm, Ordering::Relaxed);
+        self.shared.settings.keeps_warm.store(keeps_warm, Ordering::Relaxed);
     }
 
     /// Begins to copy all that a clone reads of other volumes; [`VolumeStatus::is_flat`] tells the end.
@@ -465,11 +452,10 @@ impl Volume {
 
     /// Whether segments are compressed from now on. Those that are sealed stay as they are.
     pub fn set_compression(&self, compresses: bool) {
-        self.shared.compresses.store(compresses, Ordering::Relaxed);
+        self.shared.settings.compresses.store(compresses, Ordering::Relaxed);
     }
 
     /// Asks its [`Keys`] again. If they say that it is encrypted, all later writes are, and the cleaner converts the plain data.
-    /// Every host that may take the volume over must support that.
     pub fn refresh_encryption(&self) {
         self.shared.cipher.refresh();
         if self.shared.cipher.is_enabled() {
@@ -487,7 +473,7 @@ impl Volume {
         let names = shared.store.list_cold(shared.id).await;
         let is_clean = names.is_ok_and(|names| names.iter().all(|name| repair::reconcile::is_listed(shared, name)));
         if !is_clean {
-            shared.has_cold_garbage.store(true, std::sync::atomic::Ordering::Relaxed);
+            shared.jobs.has_cold_garbage.store(true, Ordering::Relaxed);
             shared.wake_cleaner();
         }
         !is_clean
@@ -498,25 +484,9 @@ impl Volume {
         self.shared.encryption()
     }
 
-    /// Small writes may go as bands from now on (docs/design/writes.md#rows-and-bands).
-    /// Every host that may take the volume over must know them.
-    pub fn allow_bands(&self) {
-        self.shared.bands.store(true, Ordering::Relaxed);
-    }
-
     /// Uses the hot stream however full the pool is. For the simulator, whose devices are too small to be nearly full for long.
     pub fn always_separate_lifetimes(&self) {
-        self.shared.always_separates_lifetimes.store(true, Ordering::Relaxed);
-    }
-
-    /// Garbage in pinned segments may be reclaimed from now on (docs/design/space.md#packs). Every host must be able to read packs.
-    pub fn allow_packing(&self) {
-        let index = &self.shared.index;
-        if index.allow_packing() && (index.newest_pin() > 0 || index.has_lagging_figures()) {
-            self.shared.set_settled(false);
-            tier::publish_recall(&self.shared);
-            self.shared.wake_cleaner();
-        }
+        self.shared.settings.always_separates_lifetimes.store(true, Ordering::Relaxed);
     }
 
     /// Makes it seal segments at this size, but at least 1 MiB, and keep about a quarter of that in flight.
@@ -545,11 +515,6 @@ impl Volume {
         write::can_leave_departing(&self.shared, &set, &[])
     }
 
-    /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.
-    pub fn allow_list_corrections(&self) {
-        self.shared.index.allow_corrections();
-    }
-
     /// What pins hold, as of the last checkpoint. Waits until their live lists are read.
     pub fn held(&self) -> BoxFuture<'static, Held> {
         let index = Arc::clone(&self.shared.index);
@@ -563,7 +528,7 @@ impl Volume {
     /// Completes when all of the volume is in its target pool, and no read needs another one.
     /// `change`: of the [`Home`](crate::store::Home) that is meant. Answers `false` if the volume stops before.
     pub fn settled(&self, change: u64) -> BoxFuture<'static, bool> {
-        self.wait_for(&self.shared.settled, move |settled| *settled == Some(change))
+        self.wait_for(&self.shared.jobs.settled, move |settled| *settled == Some(change))
     }
 
     /// Gives a volume that nobody serves the content of one of its pinned checkpoints, and the `size` that it had then.
@@ -589,6 +554,11 @@ impl Volume {
     /// Stops at once without sealing, as a crash would; for a volume that is being deleted, and for tests.
     pub fn abandon(&self) {
         self.shared.stop(Health::Closed);
+    }
+
+    /// Its index, for tools, which only read it.
+    pub fn index(&self) -> &Arc<Index> {
+        &self.shared.index
     }
 
     /// Submits an operation on a range, unless that is invalid or empty.
@@ -641,13 +611,5 @@ impl Volume {
 impl Drop for Volume {
     fn drop(&mut self) {
         self.shared.stop(Health::Closed);
-    }
-}
-
-/// The index of a volume for tools; read-only.
-impl Volume {
-    /// The index.
-    pub fn index(&self) -> &Arc<Index> {
-        &self.shared.index
     }
 }

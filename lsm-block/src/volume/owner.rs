@@ -37,7 +37,7 @@ enum Wakeup {
     Requests,
     /// A reader suspects a journal member.
     Suspects,
-    /// A guest has read from the cold tier, packs are permitted now, or encryption has changed.
+    /// A guest has read from the cold tier, or encryption has changed.
     Cleaner,
     Stop,
 }
@@ -376,7 +376,7 @@ impl Owner {
     }
 
     fn wake_cleaner(&mut self) {
-        if self.shared.has_cold_garbage.load(Ordering::Relaxed) {
+        if self.shared.jobs.has_cold_garbage.load(Ordering::Relaxed) {
             self.reconciler.list_bucket(&self.writer.cx);
         }
         self.advance_conversion();

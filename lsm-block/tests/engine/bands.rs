@@ -16,7 +16,7 @@ const WRITES: u64 = 203;
 
 /// The journal never gets a turn.
 fn tuning() -> Tuning {
-    Tuning { way_turn: Duration::from_secs(3600), ..Rig::tuning() }
+    Tuning { path_trial: Duration::from_secs(3600), ..Rig::tuning() }
 }
 
 fn rig(env: &Env, scheme: Scheme) -> Rig {
@@ -94,13 +94,11 @@ fn writes_that_come_alone_keep_the_journal_if_they_are_small_or_a_commit_may_wai
 }
 
 #[test]
-fn no_band_is_written_that_an_older_host_might_meet_or_that_would_be_compressed() {
+fn no_band_is_written_that_would_be_compressed() {
     in_jumping_time(async |env| {
         let rig = rig(&env, rs42());
         let volume = Volume::open(rig.config(tuning())).await.expect("the volume opens");
         rig.until_rows(&volume).await;
-        assert!(scatter(&volume, 32, 1).await == 0.0);
-        volume.allow_bands();
         volume.set_compression(true);
         assert!(scatter(&volume, 32, 2).await == 0.0);
     });
@@ -216,7 +214,7 @@ fn a_segment_whose_last_row_was_filled_up_is_cleaned_like_any_other() {
         volume.checkpoint().await.expect("a checkpoint");
         let has_unused = |name| {
             let body = rig.store.body(name)?;
-            let footer = Footer::decode(&body[Footer::find_at_end(&body)?..], name).ok()?;
+            let footer = Footer::decode(&body[body.len() - Footer::length_at_end(&body)?..], name).ok()?;
             Some(footer.entries.iter().any(|entry| entry.kind == EntryKind::Unused))
         };
         assert!(rig.store.segments(VOLUME).into_iter().any(|name| has_unused(name) == Some(true)));

@@ -46,9 +46,10 @@ pub async fn reads(rig: &Rig, volume: &std::sync::Arc<Volume>, stamps: &[u8]) {
 }
 
 #[test]
-fn pinned_garbage_is_reported_while_packs_are_not_permitted() {
+fn pinned_garbage_is_reported_in_a_former_pool_where_it_cannot_be_packed() {
     in_jumping_time(async |env| {
-        let volume = Volume::open(rig(&env).config(tuning())).await.expect("it opens");
+        let rig = rig(&env);
+        let volume = rig.open_tuned(tuning()).await;
         fill(&volume).await;
         assert_eq!(volume.status().pinned_garbage_bytes, 0);
         volume.pin().await.expect("a snapshot");
@@ -56,6 +57,9 @@ fn pinned_garbage_is_reported_while_packs_are_not_permitted() {
             volume.trim(block * BLOCK_BYTES, BLOCK_BYTES, false).await.expect("a trim");
         }
         volume.count_live().await.expect("a checkpoint");
+        let _migration = rig.store.hold_copies();
+        rig.store.set_home(xsan_types::PoolId(2));
+        rig.until(&volume, |status| status.pinned_garbage_bytes > 0).await;
         let pinned = volume.status().pinned_garbage_bytes;
         assert!((SIZE / 2..SIZE * 6 / 10).contains(&pinned), "{pinned} of {SIZE} bytes");
     });
@@ -67,7 +71,7 @@ fn a_volume_that_is_overwritten_at_random_never_fills_a_pool_that_is_a_quarter_l
         let rig = rig(&env);
         let volume = rig.open_tuned(tuning()).await;
         let mut stamps = fill(&volume).await;
-        rig.store.set_room(SIZE as usize * 5 / 4 + (2 << 20));
+        rig.store.set_space_limit(SIZE as usize * 5 / 4 + (2 << 20));
         let mut dice = Random::new(7);
         for written in 0..BLOCKS * 12 {
             let (block, stamp) = (dice.below(BLOCKS), 1 + dice.below(250) as u8);
@@ -169,7 +173,7 @@ fn a_guest_that_writes_little_gets_room_for_a_burst_in_a_nearly_full_pool() {
         }
         volume.checkpoint().await.expect("a checkpoint");
         let room = rig.store.used() * 100 / 93;
-        rig.store.set_room(room);
+        rig.store.set_space_limit(room);
         // It is never idle.
         for _ in 0..30 {
             write(&volume, 1, 2).await.expect("a write");
@@ -237,7 +241,7 @@ fn a_quiet_volume_gives_up_what_is_dead_when_its_pool_is_full() {
         env.sleep(Duration::from_secs(300)).await;
         assert_eq!(volume.status().counters.copied_blocks, 0, "there is plenty of room");
         let room = rig.store.used() * 24 / 25;
-        rig.store.set_room(room);
+        rig.store.set_space_limit(room);
         env.sleep(Duration::from_secs(60)).await;
         let used = rig.store.used();
         assert!(used < room, "{used} bytes where there is room for {room}");

@@ -94,7 +94,7 @@ async fn open_clone(rig: &Rig, pin: CheckpointRef) -> Arc<Volume> {
 }
 
 async fn read_snapshot(rig: &Rig, pin: CheckpointRef) -> Result<Vec<u8>, VolumeError> {
-    Snapshot::open(rig.config(Rig::tuning()), pin, SIZE).await?.read(0, SIZE).await.map(bytes_of)
+    Snapshot::open(rig.config(Rig::tuning()), pin, SIZE, true).await?.read(0, SIZE).await.map(bytes_of)
 }
 
 fn stored_secrets(rig: &Rig, volume: VolumeId) -> usize {
@@ -105,9 +105,10 @@ fn stored_secrets(rig: &Rig, volume: VolumeId) -> usize {
 fn tags_in(name: SegmentName, bytes: &[u8]) -> Tags {
     if bytes.starts_with(b"XREC") {
         let offset = u64::from_le_bytes(bytes[56..64].try_into().unwrap());
-        return RecordHeader::parse_tagged(bytes, name, offset).expect("a record").1;
+        return RecordHeader::parse(bytes, name, offset).expect("a record").tags;
     }
-    Footer::find_at_end(bytes).map_or_else(Tags::default, |at| Footer::decode_tagged(&bytes[at..], name).unwrap().1)
+    Footer::length_at_end(bytes)
+        .map_or_default(|length| Footer::decode(&bytes[bytes.len() - length..], name).unwrap().tags)
 }
 
 #[test]
@@ -216,7 +217,7 @@ fn an_altered_or_plain_block_is_refused_although_its_checksums_hold_and_one_with
             body[at..].iter_mut().zip([0xf1, 0x76, 0xec, 0x05, 0x01]).for_each(|(byte, bits)| *byte ^= bits);
             rig.store.replace_body(name, &body);
             let config = VolumeConfig { cache: Arc::default(), ..rig.config(Rig::tuning()) };
-            let read = Snapshot::open(config, pin, SIZE).await.unwrap().read(0, SIZE).await;
+            let read = Snapshot::open(config, pin, SIZE, true).await.unwrap().read(0, SIZE).await;
             assert!(matches!(read, Err(VolumeError::Unauthentic { offset: found, .. }) if found == offset), "{read:?}");
         }
 
@@ -266,7 +267,7 @@ fn only_guest_io_needs_the_key_and_a_missing_or_wrong_one_loses_nothing() {
         assert!(is_missing(volume.zero(512, 512, false).await));
 
         rig.store.lose_position(ShardIndex(1));
-        rig.until(&volume, |status| rig.store.fills() > 0 && status.segments_with_holes == 0).await;
+        rig.until(&volume, |status| rig.store.repairs() > 0 && status.segments_with_holes == 0).await;
         let mut image = image();
         for at in (0..BLOCKS).step_by(3) {
             volume.trim(at * BLOCK_BYTES, BLOCK_BYTES, false).await.expect("a trim");
@@ -353,7 +354,7 @@ fn a_plain_object_that_outlives_the_conversion_is_reported_until_it_is_deleted()
         until(&env, "the deletion is repeated", async || is_clean(&volume).await).await;
         assert!(!rig.store.objects().contains(&name));
 
-        rig.store.set_bucket_away(true);
+        rig.store.set_bucket_offline(true);
         assert!(volume.check_cold_garbage().await, "a bucket that cannot be listed may have plain objects");
     });
 }
@@ -373,7 +374,7 @@ fn overlapping_reads_of_a_snapshot_succeed_after_its_data_went_to_the_cold_tier(
         // found that the segment is cold.
         for (first, second) in (0..12).flat_map(|first| (0..3).map(move |second| (first, second))) {
             let config = VolumeConfig { cache: Arc::new(PageCache::new(1 << 20)), ..rig.config(Rig::tuning()) };
-            let snapshot = Snapshot::open(config, pin, SIZE).await.expect("it opens");
+            let snapshot = Snapshot::open(config, pin, SIZE, true).await.expect("it opens");
             let mut reads = Vec::new();
             for stalled in [first, second] {
                 rig.store.plan(stalled, Fault::Stall);

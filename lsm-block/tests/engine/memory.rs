@@ -189,7 +189,7 @@ fn the_limit_of_the_host_causes_checkpoints_also_in_a_full_pool() {
     in_jumping_time(async |env| {
         let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
         let (memory, volumes) = with_delta_limit(&rig).await;
-        rig.store.set_room(0);
+        rig.store.set_space_limit(0);
         join_all(volumes.iter().map(|volume| zero_scattered(volume))).await;
         assert!(memory.delta_bytes() <= DELTA_LIMIT, "{memory:?}");
         assert!(volumes.iter().all(|volume| volume.status().counters.checkpoints > 0));
@@ -220,7 +220,6 @@ fn a_read_of_compressed_data_costs_two_device_reads_if_leaves_do_not_fit_the_cac
             volume.read(offset, BLOCK_BYTES).await.expect("a read");
             costs.push(rig.store.calls() - calls);
         }
-        println!("{} bytes a block are resident", cache.resident_bytes() as f64 / BLOCKS as f64);
         assert!(volume.status().counters.compressed_segments > 0);
         assert_eq!(costs[1000..].iter().max(), Some(&2));
     });

@@ -29,10 +29,10 @@ async fn aged(rig: &Rig) -> (Arc<Volume>, Vec<u8>) {
 async fn copies_in_flight(rig: &Rig) -> Vec<oneshot::Sender<()>> {
     let mut held = rig.store.hold_copies();
     // Copies run in parallel only if the pass begins in need, or delays a write.
-    rig.store.set_room(rig.store.used() + rig.store.used() / 80);
+    rig.store.set_space_limit(rig.store.used() + rig.store.used() / 80);
     rig.store.set_pressure(true);
     rig.env.sleep(SECOND).await;
-    rig.store.set_room(usize::MAX);
+    rig.store.set_space_limit(usize::MAX);
     let copies: Vec<_> = std::iter::from_fn(|| held.try_recv().ok()).collect();
     assert!(copies.len() >= 3, "{} copies", copies.len());
     copies
@@ -125,7 +125,7 @@ fn a_snapshot_that_is_taken_beside_copies_keeps_its_data() {
         volume.trim(0, SIZE, false).await.expect("a trim");
         env.sleep(120 * SECOND).await;
         assert!(volume.status().counters.packed_segments > 0);
-        let snapshot = Snapshot::open(rig.config(tuning()), pinned, SIZE).await.expect("the snapshot opens");
+        let snapshot = Snapshot::open(rig.config(tuning()), pinned, SIZE, true).await.expect("the snapshot opens");
         let stamps_of = |piece: Piece| match piece {
             Piece::Data(data) => data.iter().copied().step_by(BLOCK_BYTES as usize).collect(),
             Piece::Hole(bytes) => vec![0; (bytes / BLOCK_BYTES) as usize],

@@ -9,10 +9,8 @@ use crate::raft::format::{
     decode_raft_snapshot, encode_frames, encode_log, encode_raft_snapshot, is_intact,
 };
 use crate::raft::known::HISTORY_FILE;
-use crate::raft::machine::{Configuration, Machine, Member};
-use crate::single::{LOG_FILE, Replayed, SNAPSHOT_FILE, replay};
+use crate::raft::machine::Machine;
 use crate::state::MetaState;
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use xsan_env::{AppendFile, Directory};
@@ -20,24 +18,14 @@ use xsan_types::{ClusterId, ErrorKind, NodeId};
 
 /// The open log.
 pub(crate) struct Files {
-    directory: Arc<dyn Directory>,
-    header: LogHeader,
+    pub directory: Arc<dyn Directory>,
+    pub header: LogHeader,
     /// `None` while the directory still holds the files of a damaged replica.
     log: Option<Box<dyn AppendFile>>,
     frames: u64,
 }
 
 impl Files {
-    /// Where they are.
-    pub(crate) fn directory(&self) -> &Arc<dyn Directory> {
-        &self.directory
-    }
-
-    /// The start count in the header.
-    pub(crate) fn start(&self) -> u64 {
-        self.header.start
-    }
-
     /// Whether the files in the directory belong to this replica.
     pub(crate) fn exist(&self) -> bool {
         self.log.is_some()
@@ -133,7 +121,7 @@ async fn replace_log(
 /// The first replica of a new cluster: the only voter.
 ///
 /// # Errors
-/// `Exists` when there is metadata of either kind; `Io`.
+/// `Exists` when there is metadata; `Io`.
 pub(crate) async fn create_first(
     directory: &Arc<dyn Directory>,
     replica: ReplicaId,
@@ -141,14 +129,13 @@ pub(crate) async fn create_first(
     genesis: MetaState,
 ) -> Result<(), FormatError> {
     refuse_existing(directory).await?;
-    // Index 1 and not 0: a replica that joins knows nothing, not even who votes, and must take a snapshot first.
-    write_new(directory, first_machine(replica, node, genesis, 1), replica).await
+    write_new(directory, Machine::first(genesis, &[(replica, node)]), replica).await
 }
 
 /// A replica of an existing cluster that knows nothing yet.
 ///
 /// # Errors
-/// `Exists` when there is metadata of either kind; `Io`.
+/// `Exists` when there is metadata; `Io`.
 pub(crate) async fn create_joining(
     directory: &Arc<dyn Directory>,
     replica: ReplicaId,
@@ -185,14 +172,8 @@ pub(crate) async fn is_damage(directory: &Arc<dyn Directory>, error: &FormatErro
     }
 }
 
-fn first_machine(replica: ReplicaId, node: NodeId, state: MetaState, index: u64) -> Machine {
-    let configuration = Configuration { voters: vec![replica], ..Configuration::default() };
-    let members = BTreeMap::from([(replica, Member { node, since: index })]);
-    Machine { index, term: 1, configuration, members, ..Machine::new(state) }
-}
-
 async fn refuse_existing(directory: &Arc<dyn Directory>) -> Result<(), FormatError> {
-    for name in [RAFT_SNAPSHOT_FILE, SNAPSHOT_FILE] {
+    for name in [RAFT_SNAPSHOT_FILE, super::single::SNAPSHOT_FILE] {
         if directory.read(name).await?.is_some() {
             return Err(FormatError::Exists);
         }
@@ -207,13 +188,19 @@ fn refuse_used_log(log: Option<Vec<u8>>) -> Result<(), FormatError> {
     if is_unused { Ok(()) } else { Err(FormatError::SnapshotMissing { file: RAFT_SNAPSHOT_FILE }) }
 }
 
-/// The snapshot comes last: a log without one is a creation that was cut short, and is made anew.
-async fn write_new(directory: &Arc<dyn Directory>, machine: Machine, replica: ReplicaId) -> Result<(), FormatError> {
+/// Names and contents of the files of a replica that starts from `machine`, in the order in which they must be written: a log
+/// without a snapshot is an interrupted creation, and is made anew.
+pub fn new_replica_files(machine: &Machine, replica: ReplicaId) -> [(&'static str, Vec<u8>); 2] {
     let (cluster, index, term) = (machine.state.cluster, machine.index, machine.term);
     let header = LogHeader { cluster, replica, start: 0, base_index: index, base_term: term };
-    let state = HardState { term, vote: 0, commit: index };
-    directory.replace_atomic(RAFT_LOG_FILE, encode_log(&header, &state, &[])).await?;
-    directory.replace_atomic(RAFT_SNAPSHOT_FILE, encode_raft_snapshot(&machine)).await?;
+    let log = encode_log(&header, &HardState { term, vote: 0, commit: index }, &[]);
+    [(RAFT_LOG_FILE, log), (RAFT_SNAPSHOT_FILE, encode_raft_snapshot(machine))]
+}
+
+async fn write_new(directory: &Arc<dyn Directory>, machine: Machine, replica: ReplicaId) -> Result<(), FormatError> {
+    for (name, bytes) in new_replica_files(&machine, replica) {
+        directory.replace_atomic(name, bytes).await?;
+    }
     Ok(())
 }
 
@@ -241,8 +228,6 @@ pub(crate) async fn open(directory: Arc<dyn Directory>, skipped_starts: u64) -> 
     let (mut header, state, entries) = joined(&machine, log)?;
     header.start += 1 + skipped_starts;
     let (log, frames) = replace_log(&directory, &header, &state, &entries).await?;
-    // Left over from a migration that was cut short.
-    remove_single(&directory).await?;
     let base = (header.base_index, header.base_term);
     let stored = Stored { replica: header.replica, start: header.start, machine, base, state, entries };
     Ok((Files { directory, header, log: Some(log), frames }, stored))
@@ -272,36 +257,6 @@ fn joined(machine: &Machine, log: RaftLog) -> Result<(LogHeader, HardState, Vec<
     let last = header.base_index + entries.len() as u64;
     state.commit = state.commit.max(machine.index).min(last);
     Ok((header, state, entries))
-}
-
-/// Makes the only voter of what a [`crate::SingleReplica`] left, if there is such a thing and nothing newer. The state, and
-/// the number of its last command, go on.
-///
-/// # Errors
-/// Those of opening the old files; they are not touched before the new ones are durable.
-pub(crate) async fn migrate_single(
-    directory: &Arc<dyn Directory>,
-    replica: ReplicaId,
-    node: NodeId,
-) -> Result<bool, FormatError> {
-    if directory.read(RAFT_SNAPSHOT_FILE).await?.is_some() {
-        return Ok(false);
-    }
-    let Some(snapshot) = directory.read(SNAPSHOT_FILE).await? else { return Ok(false) };
-    let Replayed { state, index, .. } = replay(&**directory, &snapshot).await?;
-    write_new(directory, first_machine(replica, node, state, index.max(1)), replica).await?;
-    tracing::info!(index, %replica, "converted the single metadata replica to a Raft group with one voter");
-    Ok(true)
-}
-
-/// The old files must not stay: an older release would open them and go on from there.
-async fn remove_single(directory: &Arc<dyn Directory>) -> io::Result<()> {
-    for name in [SNAPSHOT_FILE, LOG_FILE] {
-        if directory.read(name).await?.is_some() {
-            directory.remove(name).await?;
-        }
-    }
-    Ok(())
 }
 
 /// Puts a snapshot in place of the old one.

@@ -5,11 +5,10 @@
 
 use crate::error::FormatError;
 use crate::format::{
-    CRC_AT, LOG_HEADER_BYTES as COMMON_BYTES, NUMBER_MAX, SNAPSHOT_VERSION, crc_holds, file_header, read_header, seal,
+    CRC_AT, FILE_HEADER_BYTES, NUMBER_MAX, SNAPSHOT_VERSION, crc_holds, file_header, read_header, seal,
 };
 use crate::migration::snapshot::{decode_state, put_state};
-use crate::raft::bytes::Put;
-use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, ReplicaId, put_entry, read_entries};
+use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, ReplicaId, length, put_entry, read_entries};
 use crate::raft::machine::{Configuration, Machine, Member, Session};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +33,7 @@ const SNAPSHOT_MAGIC: [u8; 8] = *b"XSANRSNP";
 const FRAME_MARKER: [u8; 4] = *b"XRLG";
 
 /// Bytes before the first frame of a log.
-pub const RAFT_LOG_HEADER_BYTES: usize = COMMON_BYTES + 8 + 8 + 8 + 8;
+pub const RAFT_LOG_HEADER_BYTES: usize = FILE_HEADER_BYTES + 8 + 8 + 8 + 8;
 
 // A frame.
 const FRAME_LENGTH_AT: usize = 4;
@@ -83,7 +82,7 @@ pub(crate) fn is_intact(file: &str, bytes: &[u8]) -> bool {
 pub fn encode_log(header: &LogHeader, state: &HardState, entries: &[LogEntry]) -> Vec<u8> {
     let mut bytes = file_header(LOG_MAGIC, RAFT_LOG_VERSION, header.cluster);
     for number in [header.replica.0, header.start, header.base_index, header.base_term] {
-        bytes.put_u64(number);
+        bytes.extend(number.to_le_bytes());
     }
     seal(&mut bytes, CRC_AT);
     bytes.extend(encode_frames(1, state, entries).concat());
@@ -103,15 +102,15 @@ pub fn encode_frames(number: u64, state: &HardState, entries: &[LogEntry]) -> Ve
         }
         rest = rest.get(count..).unwrap_or_default();
         let mut bytes = Vec::with_capacity(RAFT_FRAME_HEADER_BYTES + FRAME_STATE_BYTES + body.len());
-        bytes.put(&FRAME_MARKER);
-        bytes.put_len(FRAME_STATE_BYTES + body.len());
-        bytes.put_u64(number + frames.len() as u64);
-        bytes.put_u32(0);
+        bytes.extend_from_slice(&FRAME_MARKER);
+        bytes.extend(length(FRAME_STATE_BYTES + body.len()));
+        bytes.extend((number + frames.len() as u64).to_le_bytes());
+        bytes.extend([0; 4]);
         for field in [state.term, state.vote, state.commit] {
-            bytes.put_u64(field);
+            bytes.extend(field.to_le_bytes());
         }
-        bytes.put_len(count);
-        bytes.put(&body);
+        bytes.extend(length(count));
+        bytes.extend_from_slice(&body);
         seal(&mut bytes, FRAME_CRC_AT);
         frames.push(bytes);
         if rest.is_empty() {
@@ -196,12 +195,9 @@ pub struct RaftLog {
 /// # Errors
 /// `Magic`, `Version`, `Damaged` (it is written in one piece with the file: a crash cannot tear it).
 pub fn decode_raft_log_header(bytes: &[u8]) -> Result<LogHeader, FormatError> {
-    let (cluster, _) = read_header(bytes, RAFT_LOG_FILE, LOG_MAGIC, RAFT_LOG_VERSION)?;
-    let damaged = FormatError::Damaged { file: RAFT_LOG_FILE, offset: 0 };
-    let Some(header) = bytes.get(..RAFT_LOG_HEADER_BYTES).filter(|header| crc_holds(header, CRC_AT)) else {
-        return Err(damaged);
-    };
-    let mut reader = Reader::new(header.get(COMMON_BYTES..).unwrap_or_default());
+    let header = bytes.get(..RAFT_LOG_HEADER_BYTES).unwrap_or(bytes);
+    let (cluster, _) = read_header(header, RAFT_LOG_FILE, LOG_MAGIC, RAFT_LOG_VERSION)?;
+    let mut reader = Reader::new(header.get(FILE_HEADER_BYTES..).unwrap_or_default());
     // The id is 64 random bits; the others are numbers.
     let replica = reader.u64().filter(|id| *id != 0).map(ReplicaId);
     let mut number = || reader.u64().filter(|number| *number <= NUMBER_MAX);
@@ -209,7 +205,7 @@ pub fn decode_raft_log_header(bytes: &[u8]) -> Result<LogHeader, FormatError> {
         (Some(replica), Some(start), Some(base_index), Some(base_term)) => {
             Ok(LogHeader { cluster, replica, start, base_index, base_term })
         }
-        _ => Err(FormatError::Content { file: RAFT_LOG_FILE, offset: COMMON_BYTES as u64 }),
+        _ => Err(FormatError::Content { file: RAFT_LOG_FILE, offset: FILE_HEADER_BYTES as u64 }),
     }
 }
 
@@ -254,9 +250,9 @@ pub fn decode_raft_log(log: &[u8]) -> Result<RaftLog, FormatError> {
 }
 
 fn put_replicas(bytes: &mut Vec<u8>, replicas: &[ReplicaId]) {
-    bytes.put_len(replicas.len());
+    bytes.extend(length(replicas.len()));
     for replica in replicas {
-        bytes.put_u64(replica.0);
+        bytes.extend(replica.0.to_le_bytes());
     }
 }
 
@@ -269,23 +265,23 @@ fn read_replicas(reader: &mut Reader<'_>) -> Option<Vec<ReplicaId>> {
 pub fn encode_raft_snapshot(machine: &Machine) -> Vec<u8> {
     let mut bytes = file_header(SNAPSHOT_MAGIC, machine.state.version().min(SNAPSHOT_VERSION), machine.state.cluster);
     for number in [machine.index, machine.term, machine.digest] {
-        bytes.put_u64(number);
+        bytes.extend(number.to_le_bytes());
     }
     let configuration = &machine.configuration;
     for list in [&configuration.voters, &configuration.learners, &configuration.outgoing, &configuration.learners_next]
     {
         put_replicas(&mut bytes, list);
     }
-    bytes.put_len(machine.members.len());
+    bytes.extend(length(machine.members.len()));
     for (replica, member) in &machine.members {
-        bytes.put_u64(replica.0);
-        bytes.put_u32(member.node.0);
-        bytes.put_u64(member.since);
+        bytes.extend(replica.0.to_le_bytes());
+        bytes.extend(member.node.0.to_le_bytes());
+        bytes.extend(member.since.to_le_bytes());
     }
-    bytes.put_len(machine.sessions.len());
+    bytes.extend(length(machine.sessions.len()));
     for (replica, session) in &machine.sessions {
         for number in [replica.0, session.start, session.sequence] {
-            bytes.put_u64(number);
+            bytes.extend(number.to_le_bytes());
         }
     }
     let mut bytes = put_state(bytes, &machine.state);
@@ -300,11 +296,8 @@ pub fn encode_raft_snapshot(machine: &Machine) -> Vec<u8> {
 pub fn decode_raft_snapshot(bytes: &[u8]) -> Result<Machine, FormatError> {
     let file = RAFT_SNAPSHOT_FILE;
     let (cluster, version) = read_header(bytes, file, SNAPSHOT_MAGIC, SNAPSHOT_VERSION)?;
-    if !crc_holds(bytes, CRC_AT) {
-        return Err(FormatError::Damaged { file, offset: 0 });
-    }
-    let content = FormatError::Content { file, offset: COMMON_BYTES as u64 };
-    let machine = read_machine(Reader::new(bytes.get(COMMON_BYTES..).unwrap_or_default()), version).transpose()?;
+    let content = FormatError::Content { file, offset: FILE_HEADER_BYTES as u64 };
+    let machine = read_machine(Reader::new(bytes.get(FILE_HEADER_BYTES..).unwrap_or_default()), version).transpose()?;
     let machine = machine.filter(|machine| machine.state.cluster == cluster).ok_or(content)?;
     machine.state.check()?;
     Ok(machine)

@@ -16,13 +16,13 @@ use crate::raft::files;
 use crate::raft::known::{HISTORY_FILE, KnownHistory, Statement};
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use suspension::ClockReading;
 use tokio::sync::{mpsc, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Directory, Env};
+use xsan_env::{Directory, Env, Mutex};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 
 /// Brings messages to other replicas: one way, lossy, without waiting. What cannot be sent now is dropped.
@@ -41,8 +41,6 @@ pub struct GroupOptions {
     pub tick: Duration,
     /// Times in ticks.
     pub ticks: Ticks,
-    /// The leader makes learners voters and voters learners by itself ([`crate::raft::voters`]).
-    pub automatic_voters: bool,
 }
 
 impl GroupOptions {
@@ -56,7 +54,7 @@ impl Default for GroupOptions {
     fn default() -> Self {
         // Heartbeats every 100 ms; a silent leader is replaced after 0.8 to 1.1 s; callers wait 10 s for an outcome.
         let ticks = Ticks { heartbeat: 1, election: 8, answer: 100, resend: 3, transfer: 30 };
-        Self { log_bytes_max: 4 << 20, tick: Duration::from_millis(100), ticks, automatic_voters: true }
+        Self { log_bytes_max: 4 << 20, tick: Duration::from_millis(100), ticks }
     }
 }
 
@@ -98,17 +96,6 @@ struct Shared {
     continuity: Mutex<continuity::Continuity>,
 }
 
-/// What a replica does about faults that Raft does not expect.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    /// It stops.
-    Plain,
-    /// See [`RaftGroup::open_or_replace`].
-    Replacing,
-    /// See [`RaftGroup::open_guarded`].
-    Guarded,
-}
-
 /// The state that readers see. It never goes back: while an empty replica catches up, the last known state stays.
 struct View {
     position: Position,
@@ -122,16 +109,6 @@ impl View {
     }
 }
 
-impl Shared {
-    fn view(&self) -> MutexGuard<'_, View> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn condition(&self) -> MutexGuard<'_, Condition> {
-        self.condition.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 type ProposalAnswer = oneshot::Sender<Result<Outcome, MetaError>>;
 type IndexAnswer = oneshot::Sender<Result<u64, MetaError>>;
 type MembersAnswer = oneshot::Sender<Result<(), MembershipError>>;
@@ -139,7 +116,6 @@ type MembersAnswer = oneshot::Sender<Result<(), MembershipError>>;
 enum Request {
     Propose { envelope: Vec<u8>, answer: ProposalAnswer },
     Read { answer: IndexAnswer },
-    Snapshot { answer: IndexAnswer },
     Members { steps: Vec<Step>, answer: MembersAnswer },
     Transfer { to: ReplicaId, answer: MembersAnswer },
     Close { answer: oneshot::Sender<()> },
@@ -189,32 +165,28 @@ impl RaftGroup {
         options: GroupOptions,
     ) -> Result<Self, FormatError> {
         let opened = files::open(directory, 0).await?;
-        Ok(Self::start(env, opened, transport, options, Mode::Plain, Arc::default()).await)
+        Ok(Self::start(env, opened, transport, options, None).await)
     }
 
-    /// As [`RaftGroup::open`], but a replica that is damaged or missing, or that turns out later to have lost entries, is replaced
-    /// by an empty one of `cluster` (docs/design/metadata.md#damaged-replicas). The replacement has a new id, because the old one may have
-    /// forgotten a vote. Its [`Status::applied`] is 0 until the leader has made it a learner; files that could not be opened are unchanged
-    /// until then.
+    /// Converts the files of a single replica on `node`, if there are any, so that [`RaftGroup::open`] finds them.
+    ///
+    /// # Errors
+    /// They are damaged, and were left unchanged.
+    pub async fn convert_single(env: &Env, directory: &dyn Directory, node: NodeId) -> Result<(), FormatError> {
+        super::single::convert(directory, draw_replica(env), node).await
+    }
+
+    /// As [`RaftGroup::open`], for a host. The replica repeats every failed write.
+    ///
+    /// One that is damaged or missing, or that turns out later to have lost entries, is replaced by an empty one of `cluster`
+    /// (docs/design/metadata.md#damaged-replicas). That has a new id, because the old one may have forgotten a vote. Its
+    /// [`Status::applied`] is 0 until the leader has made it a learner; files that could not be opened are unchanged until then.
+    ///
+    /// The host may have been restored from an image (docs/design/history.md), so the replica handles no message before
+    /// [`RaftGroup::allow_messages`], and neither leads nor votes before [`RaftGroup::allow_elections`].
     ///
     /// # Errors
     /// The files are of a newer release, or the file system refused.
-    pub async fn open_or_replace(
-        env: &Env,
-        directory: Arc<dyn Directory>,
-        transport: Arc<dyn RaftTransport>,
-        options: GroupOptions,
-        cluster: ClusterId,
-    ) -> Result<Self, FormatError> {
-        Self::open_repairing(env, directory, transport, options, cluster, Mode::Replacing).await
-    }
-
-    /// As [`RaftGroup::open_or_replace`], for a host that may have been restored from an image (docs/design/history.md). The replica
-    /// handles no message before [`RaftGroup::allow_messages`], and neither leads nor votes before [`RaftGroup::allow_elections`].
-    /// It repeats every failed write.
-    ///
-    /// # Errors
-    /// As [`RaftGroup::open_or_replace`].
     pub async fn open_guarded(
         env: &Env,
         directory: Arc<dyn Directory>,
@@ -222,49 +194,23 @@ impl RaftGroup {
         options: GroupOptions,
         cluster: ClusterId,
     ) -> Result<Self, FormatError> {
-        Self::open_repairing(env, directory, transport, options, cluster, Mode::Guarded).await
-    }
-
-    async fn open_repairing(
-        env: &Env,
-        directory: Arc<dyn Directory>,
-        transport: Arc<dyn RaftTransport>,
-        options: GroupOptions,
-        cluster: ClusterId,
-        mode: Mode,
-    ) -> Result<Self, FormatError> {
         let known = Arc::<KnownHistory>::default();
         if let Some(stored) = directory.read(HISTORY_FILE).await?.as_deref().and_then(Statement::of_file) {
             known.learn("an earlier run of this daemon", &stored);
         }
         // Otherwise a restored replica could take the outcome of a forgotten proposal for that of a new one.
-        let skipped_starts = if mode == Mode::Guarded { env.random() % SKIPPED_MAX } else { 0 };
+        let skipped_starts = env.random() % SKIPPED_MAX;
         let damage = match files::open(Arc::clone(&directory), skipped_starts).await {
-            Ok(opened) => return Ok(Self::start(env, opened, transport, options, mode, known).await),
+            Ok(opened) => return Ok(Self::start(env, opened, transport, options, Some(known)).await),
             Err(error) => error,
         };
         if !files::is_damage(&directory, &damage).await {
             return Err(damage);
         }
         let replacement = files::replacement(directory, draw_replica(env), cluster);
-        let group = Self::start(env, replacement, transport, options, mode, known).await;
-        group.shared.condition().damage = Some(damage.to_string());
+        let group = Self::start(env, replacement, transport, options, Some(known)).await;
+        group.shared.condition.lock().damage = Some(damage.to_string());
         Ok(group)
-    }
-
-    /// Opens what is there; what a [`crate::SingleReplica`] left becomes a group of one voter on `node`, for good.
-    ///
-    /// # Errors
-    /// As [`RaftGroup::open`].
-    pub async fn open_or_migrate(
-        env: &Env,
-        directory: Arc<dyn Directory>,
-        transport: Arc<dyn RaftTransport>,
-        options: GroupOptions,
-        node: NodeId,
-    ) -> Result<Self, FormatError> {
-        files::migrate_single(&directory, draw_replica(env), node).await?;
-        Self::open(env, directory, transport, options).await
     }
 
     /// This replica. The id changes when a damaged replica is replaced.
@@ -274,7 +220,7 @@ impl RaftGroup {
 
     /// What keeps this replica from working.
     pub fn condition(&self) -> Condition {
-        self.shared.condition().clone()
+        self.shared.condition.lock().clone()
     }
 
     /// The committed history that this host knows of.
@@ -295,7 +241,7 @@ impl RaftGroup {
 
     /// Lets a guarded replica follow a leader, because its greeting names the hosts that it has not met.
     pub fn allow_messages(&self) {
-        self.shared.continuity().doubted_at = None;
+        self.shared.continuity.lock().doubted_at = None;
         self.shared.takes_messages.send_replace(true);
         self.shared.known.changed.notify_one();
     }
@@ -327,12 +273,12 @@ impl RaftGroup {
 
     /// The position of the view.
     pub fn position(&self) -> Position {
-        self.shared.view().position
+        self.shared.view.lock().position
     }
 
     /// What a copy at position `stored` lacks; `None` if it is at least as new as the view.
     pub fn update_after(&self, stored: Position) -> Option<Update> {
-        let view = self.shared.view();
+        let view = self.shared.view.lock();
         (view.position > stored).then(|| Update {
             position: view.position,
             state: Arc::clone(&view.state),
@@ -343,7 +289,7 @@ impl RaftGroup {
     /// Uses a state that this node applied earlier as the view, until the replica has passed it. It tells the node of an empty
     /// replica where the other hosts are.
     pub fn preload_view(&self, position: Position, state: MetaState) {
-        let mut view = self.shared.view();
+        let mut view = self.shared.view.lock();
         if position > view.position {
             *view = View::new(position, Arc::new(state));
             drop(view);
@@ -418,14 +364,10 @@ impl Consensus for RaftGroup {
     }
 
     fn view(&self) -> Arc<MetaState> {
-        Arc::clone(&self.shared.view().state)
+        Arc::clone(&self.shared.view.lock().state)
     }
 
     fn subscribe(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
-    }
-
-    fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
-        ask(&self.requests, |answer| Request::Snapshot { answer })
     }
 }

@@ -67,7 +67,7 @@ pub struct Session {
 }
 
 /// Everything that follows from the log up to `index`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
     /// The last entry applied; 0: nothing is known yet (a replica that has just joined).
     pub index: u64,
@@ -88,12 +88,10 @@ pub struct Machine {
 /// What an entry did.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
-    /// Nothing that anybody waits for.
+    /// Nothing that anybody waits for. That includes a repeated or overtaken proposal, which waits under another number or was answered.
     Nothing,
     /// A command, now or never again.
     Command(Origin, Result<Outcome, MetaError>),
-    /// A repeat, or a proposal that a newer one of the same origin has overtaken: it is not applied, now or later.
-    Skipped(Origin),
     /// The members change; the caller puts the configuration that follows into [`Machine::configure`].
     Change(Vec<Step>),
     /// The joint time ends.
@@ -103,15 +101,17 @@ pub enum Applied {
 impl Machine {
     /// Before anything is known.
     pub fn new(state: MetaState) -> Self {
-        Self {
-            index: 0,
-            term: 0,
-            digest: 0,
-            configuration: Configuration::default(),
-            members: BTreeMap::new(),
-            sessions: BTreeMap::new(),
-            state: Arc::new(state),
-        }
+        Self { state: Arc::new(state), ..Self::default() }
+    }
+
+    /// The first state of a new group. The first of its `members` is the only voter.
+    pub(crate) fn first(state: MetaState, members: &[(ReplicaId, NodeId)]) -> Self {
+        let mut voters: Vec<ReplicaId> = members.iter().map(|(replica, _)| *replica).collect();
+        let learners = voters.split_off(1);
+        let configuration = Configuration { voters, learners, ..Configuration::default() };
+        let members = members.iter().map(|&(replica, node)| (replica, Member { node, since: 1 })).collect();
+        // Index 1 and not 0: a replica that joins knows nothing, not even who votes, and must take a snapshot first.
+        Self { index: 1, term: 1, configuration, members, ..Self::new(state) }
     }
 
     /// Applies the entry after the last one.
@@ -130,7 +130,7 @@ impl Machine {
                     self.sessions.insert(origin.replica, Session { start: origin.start, sequence: origin.sequence });
                     Applied::Command(*origin, self.apply_command(&command, entry.term))
                 } else {
-                    Applied::Skipped(*origin)
+                    Applied::Nothing
                 }
             }
         };

@@ -3,7 +3,6 @@
 //! An *observer* is a second core with the replica's id. It stores nothing, so it never acknowledges, votes or leads. It fetches
 //! committed entries from the leader, and has the replica's requests until the write is done.
 
-use crate::format::FETCH_SINCE;
 use crate::raft::core::{Core, Stored};
 use crate::raft::elections::Guard;
 use crate::raft::entry::ReplicaId;
@@ -12,7 +11,6 @@ use crate::raft::library::from_entry;
 use crate::raft::message::{Agreement, Body, ENTRIES_BYTES_MAX, Kind};
 use crate::raft::requests::Lead;
 use raft::{GetEntriesContext, Storage};
-use std::sync::Arc;
 
 /// What only an observer has.
 #[derive(Default)]
@@ -57,7 +55,7 @@ impl Core {
         let (base, state) = ((machine.index, machine.term), HardState { term, vote: 0, commit: machine.index });
         let stored = Stored { replica: self.replica, start: self.start, machine, base, state, entries: Vec::new() };
         let guard = self.guard.as_ref().map(|_| Guard::default());
-        let mut observer = Self::unstarted(stored, Arc::default(), self.ticks, self.dice, guard);
+        let mut observer = Self::unstarted(stored, self.ticks, self.dice, guard);
         observer.observer = Some(Observer::default());
         observer.node.raft.become_follower(term, self.leader().filter(|id| *id != self.replica).map_or(0, |id| id.0));
         (observer.proposals, observer.reads) = (std::mem::take(&mut self.proposals), std::mem::take(&mut self.reads));
@@ -96,7 +94,7 @@ impl Core {
         self.node.mut_store().cut(after);
         let fetched = Some((self.lead, after));
         let is_due = observer.fetched != fetched || observer.ticks_since_fetch >= self.ticks.resend;
-        if let Some(leader) = leader.filter(|_| is_due && self.machine.state.version() >= FETCH_SINCE) {
+        if let Some(leader) = leader.filter(|_| is_due) {
             *observer = Observer { fetched, ticks_since_fetch: 0 };
             self.send(leader, Body::Fetch { after });
         }

@@ -7,7 +7,7 @@ use super::verdict::{Evidence, Newer, Verdict, is_at_risk};
 use crate::command::Command;
 use crate::format::{GIVE_UP_SINCE, NUMBER_MAX, SAFEGUARDS_SINCE};
 use crate::hosts::Authority;
-use crate::raft::{Configuration, Machine, Member, ReplicaId};
+use crate::raft::{Machine, ReplicaId};
 use crate::records::Table;
 use crate::state::{MetaState, NodeState, Volume};
 use serde::Serialize;
@@ -114,23 +114,12 @@ impl Plan {
     pub fn machine(&self, authority: Authority) -> Machine {
         let mut state = self.state.clone();
         state.hosts.authority = Some(authority);
-        let mut voters: Vec<ReplicaId> = self.members.iter().map(|(replica, _)| *replica).collect();
-        let learners = voters.split_off(1);
-        let configuration = Configuration { voters, learners, ..Configuration::default() };
-        let members = self.members.iter().map(|&(replica, node)| (replica, Member { node, since: 1 })).collect();
-        Machine { index: 1, term: 1, configuration, members, ..Machine::new(state) }
+        Machine::first(state, &self.members)
     }
 }
 
 /// Plans a recovery. The first survey is the coordinator's, and no node has two. `without` names the nodes that will not report.
-///
-/// # Errors
-/// [`Refusal`].
-pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<Plan, Refusal> {
-    plan_keeping(surveys, without, None, now_millis)
-}
-
-/// As [`plan`]. If the metadata has diverged, it continues the history of the node `keep`.
+/// If the metadata has diverged, it continues the history of the node `keep`.
 ///
 /// # Errors
 /// [`Refusal`].
@@ -185,7 +174,7 @@ pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_
         let doubt = doubt(old, &evidence, volume, &newer, is_outdated);
         volumes.push(recover_volume(&mut state, volume, generation, newer, doubt));
     }
-    let given_up_devices = give_up(&mut state, &left_out, &evidence.missing)?;
+    let given_up_devices = mark_lost(&mut state, &left_out, &evidence.missing)?;
     let at_risk = state.live_volumes().filter(|volume| {
         (!given_up_devices.is_empty() && is_at_risk(&state, volume, &evidence.missing))
             || choice.as_ref().is_some_and(|choice| choice.volumes_at_risk.contains(&volume.name.to_string()))
@@ -218,7 +207,7 @@ pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_
 
 /// Marks the missing devices of the left-out nodes as lost (docs/design/disks.md#giving-up).
 /// An older cluster could not accept them again afterwards.
-fn give_up(
+fn mark_lost(
     state: &mut MetaState,
     left_out: &[NodeId],
     missing: &BTreeSet<DeviceId>,

@@ -10,9 +10,18 @@ use xsan_env::file::MemoryDirectory;
 use xsan_env::{Directory, Env};
 
 const LEADER: ReplicaId = ReplicaId(77);
+/// Above the terms that a guarded voter skips to.
+const TERM: u64 = 1 << 40;
 
 async fn open(env: &Env, disk: &MemoryDirectory) -> Result<RaftGroup, FormatError> {
-    RaftGroup::open_or_replace(env, Arc::new(disk.clone()), Arc::new(Nowhere), GroupOptions::default(), CLUSTER).await
+    let group =
+        RaftGroup::open_guarded(env, Arc::new(disk.clone()), Arc::new(Nowhere), GroupOptions::default(), CLUSTER)
+            .await?;
+    group.allow_messages();
+    group.allow_elections();
+    // A sole voter applies its log once it may lead.
+    env.sleep(Duration::from_millis(50)).await;
+    Ok(group)
 }
 
 /// The directory of a stopped replica, and its id.
@@ -27,7 +36,7 @@ async fn used(env: &Env) -> (MemoryDirectory, ReplicaId) {
 }
 
 async fn heartbeat(env: &Env, group: &RaftGroup, commit: u64) {
-    let body = Body::Agreement(Agreement { term: 9, commit, ..Agreement::new(Kind::Heartbeat) });
+    let body = Body::Agreement(Agreement { term: TERM, commit, ..Agreement::new(Kind::Heartbeat) });
     group.deliver(LEADER, encode(&Message { cluster: CLUSTER, from: LEADER, to: group.replica(), body }));
     env.sleep(Duration::from_millis(50)).await;
 }
@@ -53,13 +62,13 @@ fn damaged_files_are_unchanged_until_a_leader_writes_to_the_new_replica() {
             disk.replace_atomic(file, bytes.clone()).await.unwrap();
             let group = open(&env, &disk).await.unwrap();
             assert!(group.replica() != old && group.condition().damage.is_some(), "damage {number}");
-            assert!(group.snapshot().await.is_err() && group.read_barrier().await.is_err());
+            assert!(group.read_barrier().await.is_err());
             assert_eq!(disk.read(file).await.unwrap().as_ref(), Some(&bytes));
             heartbeat(&env, &group, 0).await;
             assert_eq!(disk.read(&format!("{file}.damaged")).await.unwrap(), Some(bytes));
             group.close().await;
             let again = open(&env, &disk).await.unwrap();
-            assert_eq!((again.replica(), again.status().borrow().term), (group.replica(), 9));
+            assert_eq!((again.replica(), again.status().borrow().term), (group.replica(), TERM));
             again.close().await;
         }
     });

@@ -1,7 +1,6 @@
 //! Rules of the protocol that are broken on purpose, between a gateway and those it asks. The simulator must see each
 //! by the harm it does, or it proves nothing. `C` and `H` number the counterexamples of `tests/sim/model/README.md`.
 
-use raft_meta::format::COMPACTION_SINCE;
 use raft_meta::{Command, MetaError, MetaState, Outcome, SafeguardCommand, Volume};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -65,7 +64,7 @@ pub enum Canary {
     PinsForgotten,
     /// Pinned segments are deleted, and no node has their pack (docs/design/space.md#packs).
     PackForgotten,
-    /// The feature version stays too low for packs, so snapshots retain garbage (docs/design/space.md#packs).
+    /// No node has space for a pack, so snapshots retain garbage (docs/design/space.md#packs).
     NeverPacks,
     /// P13: a segment is called cold, and the bucket does not have it any more.
     BucketForgets,
@@ -319,9 +318,13 @@ impl Liar {
         }
         // Only a pack has a page of maps (docs/format/segment.md).
         let has_map = |bytes: &Buf| bytes.chunks(BLOCK_BYTES as usize).any(|page| page.starts_with(b"XMAP"));
-        if self.canary == Canary::PackForgotten && put.data.iter().any(has_map) {
+        if matches!(self.canary, Canary::PackForgotten | Canary::NeverPacks) && put.data.iter().any(has_map) {
             self.forgotten().insert(segment);
         }
+    }
+
+    pub(crate) fn refuses_shard(&self, shard: ShardId) -> bool {
+        self.canary == Canary::NeverPacks && self.has_forgotten(shard.segment)
     }
 
     pub(crate) fn notes_in_manifest(&self, segment: SegmentName) {
@@ -372,9 +375,6 @@ impl Liar {
             ) => Command::AllowBands,
             (Canary::NeverTurnsBack, Command::RaiseVersion { .. } | Command::Safeguard(SafeguardCommand::Enable)) => {
                 Command::RememberPositions
-            }
-            (Canary::NeverPacks, Command::RaiseVersion { .. }) => {
-                Command::RaiseVersion { version: COMPACTION_SINCE - 1 }
             }
             (_, command) => command,
         }

@@ -396,6 +396,9 @@ impl NodeApi for NodeLink {
     }
     fn put_shard_with(&self, request: PutShard, priority: Priority) -> NodeResult<()> {
         self.liar.notes_shard(&request);
+        if self.liar.refuses_shard(request.shard) {
+            return Box::pin(std::future::ready(Err(NodeError::NoSpace)));
+        }
         if self.liar.drops_shard(request.shard) {
             return Box::pin(std::future::ready(Ok(())));
         }
@@ -613,9 +616,5 @@ impl Consensus for MetaLink {
 
     fn subscribe(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
-    }
-
-    fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>> {
-        self.call("snapshot", |replica| replica.snapshot())
     }
 }

@@ -86,14 +86,14 @@ impl Clients {
                 super::pause(20).await;
             }
         };
-        within(super::HEALED_SECONDS, "the clients write", sent).await;
+        within("the clients write", sent).await;
     }
 
     /// Ends them.
     pub(super) async fn end(&self, running: Vec<JoinHandle<()>>) {
         self.stop.store(true, Ordering::Relaxed);
         for client in running {
-            within(super::HEALED_SECONDS, "a client ends", client).await.expect("no panic of a client");
+            within("a client ends", client).await.expect("no panic of a client");
         }
     }
 
@@ -197,7 +197,7 @@ impl Clients {
         let mut guest = self.guest(hosts, node).await;
         let mut found = BTreeMap::new();
         for block in 0..BLOCKS {
-            let read = within(super::HEALED_SECONDS, "a read is answered", guest.read(block * APART, BLOCK)).await;
+            let read = within("a read is answered", guest.read(block * APART, BLOCK)).await;
             found.insert(block, value_of(&read.expect("a healed cluster answers a read")));
         }
         found
@@ -212,7 +212,7 @@ impl Clients {
                 }
             }
         };
-        within(super::HEALED_SECONDS, "the volume is served", connected).await
+        within("the volume is served", connected).await
     }
 }
 

@@ -2,7 +2,7 @@
 //! one disk again.
 
 use super::clients::Clients;
-use super::{HEALED_SECONDS, pause};
+use super::pause;
 use crate::hosts::Hosts;
 use crate::linearizable::{Loss, Report, Survival, Violation, check, survived};
 use crate::random::Random;
@@ -78,7 +78,7 @@ pub async fn power_round(hosts: &mut Hosts, number: u64, random: &mut Random) ->
     let healing = Instant::now();
     all.iter().for_each(|&node| hosts.restart(node));
     let mut suspicion = None;
-    crate::eventually(HEALED_SECONDS, "the volume has been checked", || {
+    crate::eventually("the volume has been checked", || {
         let told = hosts.run(1, &["volume", "stat", &volume]);
         let told = (told.code == 0).then(|| told.json()).ok_or(told.stderr.clone())?;
         suspicion = told["suspect"].as_str().map(str::to_owned);
@@ -88,7 +88,7 @@ pub async fn power_round(hosts: &mut Hosts, number: u64, random: &mut Random) ->
     if let Some(reason) = suspicion {
         return Err(PowerLoss::Suspect(reason));
     }
-    hosts.wait_until_whole(1, HEALED_SECONDS);
+    hosts.wait_until_whole(1);
     let healed_in = healing.elapsed();
     let found = clients.look(hosts, 1 + number as usize % all.len()).await;
     let survival = survived(&before, &found).map_err(PowerLoss::Lost)?;

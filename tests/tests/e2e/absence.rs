@@ -14,7 +14,7 @@ fn node(hosts: &Hosts, name: &str) -> Value {
 }
 
 fn remove(hosts: &Hosts, name: &str) {
-    eventually(60, "it is removed once it is down", || match hosts.run(1, &["node", "remove", name, "--yes"]) {
+    eventually("it is removed once it is down", || match hosts.run(1, &["node", "remove", name, "--yes"]) {
         done if done.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });
@@ -30,12 +30,12 @@ async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_aga
     for (volume, ledger) in ["vm1", "idle"].iter().zip(&ledgers) {
         write_some(hosts.dir(1), volume, ledger, &mut random, 2, 48 << 20).await;
     }
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert_eq!(hosts.ok(1, &["pool", "stat", "default"])["rebuild_after_seconds"], 600, "a host may start again");
     hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "5s"]);
 
     hosts.kill(7);
-    eventually(90, "what n7 held is on the others", || {
+    eventually("what n7 held is on the others", || {
         let status = hosts.status(1);
         let is_alone = status["pools"][0]["worst_down"] == 1 && status["nodes"][6]["rebuild"]["state"] == "runs";
         assert!(!is_alone || status["pools"][0]["survives"] != 0, "one host of 4+2 is lost: {status}");
@@ -54,7 +54,7 @@ async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_aga
     let compliance = hosts.run(1, &["compliance"]);
     assert!([0, 1].iter().all(|at| compliance.json()[at]["state"] == "not_compliant"), "{}", compliance.stdout);
     assert_eq!(compliance.code, 3);
-    eventually(60, "it is told why these two are not rebuilt", || match hosts.run(1, &["health"]).stdout {
+    eventually("it is told why these two are not rebuilt", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("more than one node is offline") => Ok(()),
         told => Err(told),
     });
@@ -62,11 +62,11 @@ async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_aga
     for lost in [5, 6, 7] {
         hosts.restart(lost);
     }
-    eventually(90, "n7 holds its share again", || match node(&hosts, "n7") {
+    eventually("n7 holds its share again", || match node(&hosts, "n7") {
         back if back["devices"][0]["state"] == "in" && back["shards"] != 0 && back["rebuild"] == Value::Null => Ok(()),
         back => Err(back.to_string()),
     });
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,7 +79,7 @@ async fn the_hosts_that_remain_share_the_rebuild_of_one_volume() {
         guest.write(number << 22, &piece(number), 0).await.expect("a write");
     }
     guest.flush().await.expect("a flush");
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let computed = |hosts: &Hosts| {
         let of = |node| crate::metrics::series(&hosts.dir(node))["xsan_pool_holes_filled_total{pool=\"default\"}"];
         [1, 2, 3, 4, 5, 6].map(of)
@@ -87,7 +87,7 @@ async fn the_hosts_that_remain_share_the_rebuild_of_one_volume() {
     let before = computed(&hosts);
     hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "1s"]);
     hosts.kill(7);
-    eventually(90, "what n7 held is on the others", || match &node(&hosts, "n7")["rebuild"] {
+    eventually("what n7 held is on the others", || match &node(&hosts, "n7")["rebuild"] {
         rebuild if rebuild["state"] == "done" => Ok(()),
         rebuild => Err(rebuild.to_string()),
     });
@@ -108,21 +108,21 @@ async fn a_host_that_dies_with_data_on_its_way_to_it_holds_up_nothing() {
     hosts.ok(1, &["volume", "create", "vm1", "--size", "129MiB"]);
     let ledger = Arc::new(Mutex::new(Ledger::new(128 << 20)));
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 3, 96 << 20).await;
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     // The empty n8 gets a shard of nearly every segment, so the move cannot finish between two checks.
     hosts.ok(1, &["job", "pause", "moves"]);
     hosts.ok(1, &["node", "drain", "n8", "--cancel"]);
     hosts.ok(1, &["node", "drain", "n7", "--no-wait"]);
     hosts.signal(8, "STOP");
     hosts.ok(1, &["job", "resume", "moves"]);
-    eventually(30, "data leaves n7", || {
+    eventually("data leaves n7", || {
         let moves = &hosts.status(1)["moves"];
         if moves.as_array().is_some_and(|moves| !moves.is_empty()) { Ok(()) } else { Err(moves.to_string()) }
     });
     hosts.kill(8);
     hosts.ok(1, &["node", "drain", "n8", "--no-wait"]);
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 1, 16 << 20).await;
-    eventually(120, "n7 and n8 hold nothing any more", || {
+    eventually("n7 and n8 hold nothing any more", || {
         let status = hosts.status(1);
         let moves = &status["moves"];
         if moves.as_array().is_some_and(Vec::is_empty) { Ok(()) } else { Err(moves.to_string()) }
@@ -130,7 +130,7 @@ async fn a_host_that_dies_with_data_on_its_way_to_it_holds_up_nothing() {
     hosts.kill(7);
     remove(&hosts, "n7");
     remove(&hosts, "n8");
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     // As many may be lost as before.
     hosts.kill(5);
     hosts.kill(6);
@@ -142,7 +142,7 @@ async fn a_host_that_dies_with_data_on_its_way_to_it_holds_up_nothing() {
 fn nobody_is_told_to_stop_a_host_that_the_cluster_cannot_do_without() {
     let mut hosts = Hosts::started(3);
     hosts.kill(2);
-    eventually(30, "the warning is given", || {
+    eventually("the warning is given", || {
         let mut command = std::process::Command::new(xsan_tests::cluster::program());
         command.arg("--admin").arg(hosts.dir(1).join("admin.sock")).args(["node", "maintenance", "n3", "--for", "5m"]);
         let told = xsan_tests::cluster::outcome(&mut command);
@@ -160,7 +160,7 @@ async fn nobody_is_told_to_stop_a_host_whose_guests_would_wait() {
     hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
     let _guest = hosts.connect(2, "vm1").await.expect("n2 serves");
     let begin = || hosts.run(1, &["node", "maintenance", "n2", "--for", "5m"]);
-    eventually(60, "only its guests keep it", || match begin() {
+    eventually("only its guests keep it", || match begin() {
         told if told.json()["survives"] == true => {
             assert!(told.code == 3 && told.stdout.contains("n2 still serves vm1 to guests"), "{told:?}");
             Ok(())
@@ -168,7 +168,7 @@ async fn nobody_is_told_to_stop_a_host_whose_guests_would_wait() {
         told => Err(told.stdout + &told.stderr),
     });
     hosts.ok(3, &["volume", "attach", "vm1"]);
-    eventually(60, "it may be stopped", || match begin() {
+    eventually("it may be stopped", || match begin() {
         told if told.code == 0 => Ok(()),
         told => Err(told.stdout + &told.stderr),
     });
@@ -177,11 +177,11 @@ async fn nobody_is_told_to_stop_a_host_whose_guests_would_wait() {
 #[test]
 fn a_host_in_maintenance_counts_as_away_when_the_next_one_is_to_go() {
     let hosts = Hosts::started(3);
-    eventually(60, "one may be stopped", || match hosts.run(1, &["node", "maintenance", "n2", "--for", "5m"]) {
+    eventually("one may be stopped", || match hosts.run(1, &["node", "maintenance", "n2", "--for", "5m"]) {
         told if told.code == 0 => Ok(()),
         told => Err(told.stdout + &told.stderr),
     });
-    eventually(60, "a second one may not", || match hosts.run(1, &["node", "maintenance", "n3", "--for", "5m"]) {
+    eventually("a second one may not", || match hosts.run(1, &["node", "maintenance", "n3", "--for", "5m"]) {
         told if told.code == 3 && told.stdout.contains("node n2 is in maintenance") => Ok(()),
         told => Err(told.stdout + &told.stderr),
     });
@@ -193,7 +193,7 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
     let ledger = Arc::new(Mutex::new(Ledger::new(64 << 20)));
     write_some(hosts.dir(1), "vm1", &ledger, &mut Random::of_test(), 1, 16 << 20).await;
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let lose_disk = |hosts: &mut Hosts, node| {
         hosts.kill(node);
         std::fs::rename(hosts.dir(node).join("device.img"), hosts.dir(node).join("aside")).expect("put aside");
@@ -203,9 +203,9 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     hosts.signal(1, "TERM");
     hosts.reap(1);
     hosts.restart(1);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     lose_disk(&mut hosts, 2);
-    eventually(60, "n2 runs without its disk", || match hosts.run(1, &["health"]).stdout {
+    eventually("n2 runs without its disk", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("DEVICE_MISSING") && !told.contains("NODE_") => Ok(()),
         told => Err(told),
     });
@@ -213,7 +213,7 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     assert!(outlook.code == 3 && outlook.stdout.contains("up to 2 shards"), "{}", outlook.stdout);
     lose_disk(&mut hosts, 3);
     let without = "cannot reach a disk of n2, a disk of n3";
-    eventually(60, "health names the disks", || match hosts.run(1, &["health"]).stdout {
+    eventually("health names the disks", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("POOL_STALLED") && told.contains(without) && !told.contains("NODE_") => Ok(()),
         told => Err(told),
     });
@@ -232,7 +232,7 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     let aside = hosts.dir(3).join("aside").to_string_lossy().into_owned();
 
     assert_eq!(hosts.ok(3, &["device", "add", &aside])["device"], node(&hosts, "n3")["device"]);
-    hosts.wait_until_whole(1, 90);
+    hosts.wait_until_whole(1);
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
     read_all_back(&mut guest, &ledger, "with both disks back").await;
 }
@@ -242,10 +242,7 @@ fn a_host_that_was_drained_is_not_missed() {
     let mut hosts = Hosts::started(5);
     hosts.ok(1, &["node", "drain", "n5"]);
     hosts.kill(5);
-    eventually(30, "health says how to forget it", || {
-        let health = hosts.run(1, &["health"]).stdout;
-        if health.contains("xsan node remove n5") { Ok(()) } else { Err(health) }
-    });
+    hosts.wait_for_problem(1, "NODE_DOWN", &["xsan node remove n5"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -253,20 +250,20 @@ async fn a_host_in_maintenance_is_waited_for_until_it_is_back() {
     let mut hosts = Hosts::started(5);
     hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "1s"]);
     let begins = |hosts: &Hosts| {
-        eventually(60, "it may be stopped", || match hosts.run(1, &["node", "maintenance", "n4", "--for", "30m"]) {
+        eventually("it may be stopped", || match hosts.run(1, &["node", "maintenance", "n4", "--for", "30m"]) {
             told if told.code == 0 => Ok(()),
             told => Err(told.stdout + &told.stderr),
         });
     };
     let ends = |hosts: &Hosts| {
-        eventually(60, "it is back", || match &node(hosts, "n4") {
+        eventually("it is back", || match &node(hosts, "n4") {
             back if back["state"] == "up" && back["maintenance_seconds"] == Value::Null => Ok(()),
             back => Err(back.to_string()),
         });
     };
     begins(&hosts);
     hosts.kill(4);
-    eventually(60, "it is waited for", || match &node(&hosts, "n4")["rebuild"] {
+    eventually("it is waited for", || match &node(&hosts, "n4")["rebuild"] {
         rebuild if rebuild["state"] == "waits" && rebuild["seconds"].as_u64() > Some(1000) => Ok(()),
         rebuild => Err(rebuild.to_string()),
     });
@@ -306,7 +303,7 @@ fn meet(hosts: &mut Hosts, fate: Fate, at: usize) {
         }
         Fate::ReturnsLate => {
             hosts.kill(at);
-            eventually(120, "what it held is on the others", || match &node(hosts, &name) {
+            eventually("what it held is on the others", || match &node(hosts, &name) {
                 told if told["rebuild"] == json!({ "state": "done" }) => Ok(()),
                 told => Err(format!("{told}; {}", hosts.status(1)["reasons"])),
             });
@@ -352,20 +349,20 @@ async fn a_host_whose_disk_was_more_than_half_full_is_taken_in_again() {
         guest.write(piece * PIECE, &vec![piece as u8 | 1; PIECE as usize], 0).await.expect("there is room");
     }
     guest.flush().await.expect("a flush");
-    cluster.wait_until_whole(60);
+    cluster.wait_until_whole();
 
     let rebuild = || cluster.ok(&["node", "show", "n7"])["rebuild"].clone();
     cluster.ok(&["node", "stop", "n7"]);
-    eventually(90, "what n7 held is on the others", || match rebuild() {
+    eventually("what n7 held is on the others", || match rebuild() {
         done if done == json!({ "state": "done" }) => Ok(()),
         other => Err(other.to_string()),
     });
     cluster.ok(&["node", "start", "n7"]);
-    eventually(90, "n7 has its share again", || {
+    eventually("n7 has its share again", || {
         let (status, raw) = (cluster.status(), cluster.ok(&["pool", "stat", "default"])["raw_bytes"].clone());
         if raw == pool["raw_bytes"] && status["jobs"] == json!([]) { Ok(()) } else { Err(status["jobs"].to_string()) }
     });
-    cluster.wait_until_whole(60);
+    cluster.wait_until_whole();
     cluster.stop();
 }
 
@@ -380,10 +377,10 @@ mod soak {
         hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "1s"]);
         let role = |hosts: &Hosts, number| node(hosts, &format!("n{number}"))["metadata"].clone();
         let voters = || (2..=7).filter(|number| role(&hosts, *number) != "learner").collect::<Vec<_>>();
-        eventually(60, "five vote", || if voters().len() == 4 { Ok(()) } else { Err(format!("{:?}", voters())) });
+        eventually("five vote", || if voters().len() == 4 { Ok(()) } else { Err(format!("{:?}", voters())) });
         let [first, second, third, _] = voters()[..] else { panic!("votes stay where they are") };
         hosts.kill(first);
-        eventually(90, "its vote has moved", || match role(&hosts, first) {
+        eventually("its vote has moved", || match role(&hosts, first) {
             told if told == "learner" => Ok(()),
             told => Err(told.to_string()),
         });
@@ -391,11 +388,9 @@ mod soak {
         hosts.ok(1, &["volume", "rename", "vm1", "vm2"]);
         hosts.kill(second);
         hosts.kill(third);
-        eventually(60, "a majority answers", || {
-            match hosts.run(1, &["pool", "set", "default", "--rebuild-after", "9s"]) {
-                told if told.code == 0 => Ok(()),
-                told => Err(told.stderr),
-            }
+        eventually("a majority answers", || match hosts.run(1, &["pool", "set", "default", "--rebuild-after", "9s"]) {
+            told if told.code == 0 => Ok(()),
+            told => Err(told.stderr),
         });
     }
 
@@ -408,11 +403,11 @@ mod soak {
         hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
         let ledger = Arc::new(Mutex::new(Ledger::new(64 << 20)));
         write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 48 << 20).await;
-        hosts.wait_until_whole(1, 60);
+        hosts.wait_until_whole(1);
         hosts.kill(5);
         std::fs::remove_file(hosts.dir(5).join("device.img")).expect("lost");
         hosts.restart(5);
-        eventually(90, "what the disk held is on the others", || match node(&hosts, "n5") {
+        eventually("what the disk held is on the others", || match node(&hosts, "n5") {
             up if up["state"] == "up" && up["rebuild"] == json!({ "state": "done" }) => Ok(()),
             other => Err(format!("{other}; {}", hosts.status(1)["reasons"])),
         });
@@ -441,14 +436,14 @@ mod soak {
             let writing = tokio::spawn(write_until(stopped, hosts.dir(1), Arc::clone(&ledger), random.fork()));
             tokio::task::block_in_place(|| {
                 meet(&mut hosts, fate, at);
-                eventually(120, "all hosts have their share", || match hosts.status(1) {
+                eventually("all hosts have their share", || match hosts.status(1) {
                     now if now["pools"][0]["raw_bytes"] == raw_bytes => Ok(()),
                     now => Err(now["reasons"].to_string()),
                 });
             });
             drop(stop);
             writing.await.expect("guests write on");
-            hosts.wait_until_whole(1, 120);
+            hosts.wait_until_whole(1);
             let mut guest = hosts.connect(1 + step % 7, "vm1").await.expect("the volume is served");
             read_all_back(&mut guest, &ledger, &format!("step {step}: n{at} {fate:?}")).await;
         }

@@ -37,7 +37,7 @@ fn qemu_io(port: u16, export: &str, certificates: &Path, arguments: &[&str]) -> 
 /// Waits until `health` reports a refused client of a volume. Returns the arguments of the advised command.
 pub(crate) fn advised_grant(volume: &str, health: impl Fn() -> Outcome) -> String {
     let mut advised = String::new();
-    eventually(30, "the refusal is reported", || {
+    eventually("the refusal is reported", || {
         let problems = health().json();
         let mut all = problems.as_array().into_iter().flatten();
         let problem = all.find(|it| it["code"] == "CLIENT_REFUSED" && it["subject"] == volume).map(ToString::to_string);
@@ -181,7 +181,7 @@ async fn only_granted_clients_see_and_open_a_volume() {
     stranger.must(option::STARTTLS, &[]).await.expect("TLS is offered");
     stranger.stream().write_all(&[22, 3, 1, 0, 4, 1, 0xff, 0xff, 0xff]).await.expect("a ClientHello of 16 MiB begins");
     let closed = async { while matches!(stranger.stream().read(&mut [0; 64]).await, Ok(1..)) {} };
-    within(20, "an oversized TLS handshake is refused", closed).await;
+    within("an oversized TLS handshake is refused", closed).await;
     assert_eq!(reader.read(0, 512).await.expect("read"), [7; 512]);
     cluster.guest("secret").await.write(0, &[1; 512], 0).await.expect("the daemon's user needs no grant");
     let widened = cluster.run(&["grant", "add", "vm1", "--network", "127.0.0.0/8"]);
@@ -197,13 +197,13 @@ async fn only_granted_clients_see_and_open_a_volume() {
     let (shared, own) = (cluster.dir().join("nbd.sock"), cluster.dir().join("volumes/secret.sock"));
     xsan("grant add vm1 --local");
     xsan(&format!("grant add secret --socket {NOBODY}"));
-    eventually(30, "the socket serves its user", || opens_as(NOBODY, "secret", &own).then_some(()).ok_or("no".into()));
+    eventually("the socket serves its user", || opens_as(NOBODY, "secret", &own).then_some(()).ok_or("no".into()));
     assert!(!opens_as(NOBODY, "vm1", &own) && !opens_as(0, "vm1", &own));
     let other = NOBODY - 1;
     assert!(opens_as(other, "vm1", &shared) && !opens_as(other, "secret", &shared) && !opens_as(other, "secret", &own));
     assert!(xsan("virt xml secret")["xml"].as_str().is_some_and(|xml| xml.contains(&name(&own))));
     xsan(&format!("grant remove secret --socket {NOBODY}"));
-    eventually(30, "the socket is removed", || if own.exists() { Err("it exists".into()) } else { Ok(()) });
+    eventually("the socket is removed", || if own.exists() { Err("it exists".into()) } else { Ok(()) });
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_guest_keeps_its_tls_disk_across_a_failover_until_it_is_revoked() {
     hosts.ok(3, &["volume", "set-address", "vm1", &format!("{ADDRESS}/24"), "--client", "hv1"]);
     assert!(hosts.ok(1, &["virt", "xml", "vm1"])["xml"].as_str().is_some_and(|xml| xml.contains("tls='yes'")));
     let mut first = 0;
-    eventually(30, "a host has the address", || {
+    eventually("a host has the address", || {
         let volume = hosts.ok(1, &["volume", "stat", "vm1"]);
         first = (1..=3).find(|node| volume["address"]["node"] == format!("n{node}")).ok_or(volume.to_string())?;
         Ok(())
@@ -239,7 +239,7 @@ fn a_guest_keeps_its_tls_disk_across_a_failover_until_it_is_revoked() {
 
     let survivor = first % 3 + 1;
     let has_clients = |count: u64| {
-        eventually(30, "the number of connections", || {
+        eventually("the number of connections", || {
             let volume = hosts.ok(survivor, &["volume", "stat", "vm1"]);
             if volume["clients"] == count { Ok(()) } else { Err(volume.to_string()) }
         });

@@ -36,7 +36,7 @@ fn holders(hosts: &Hosts) -> BTreeSet<usize> {
 /// Waits until one host has the address, says so, and is not `but`.
 fn holder(hosts: &Hosts, but: usize) -> usize {
     let mut holder = 0;
-    eventually(30, "one host has the address", || {
+    eventually("one host has the address", || {
         let at = (1..=hosts.count()).find(|&node| node != but && hosts.runs(node)).expect("a node that runs");
         let told = hosts.ok(at, &["volume", "stat", "vm1"]);
         let holders = holders(hosts);
@@ -83,7 +83,7 @@ fn a_guest_on_the_network_outlives_the_host_that_serves_it() {
     disk.check();
 
     hosts.restart(first);
-    hosts.wait_until_whole(second, 60);
+    hosts.wait_until_whole(second);
     assert_eq!(holder(&hosts, 0), second, "a host that returns takes nothing back");
     let writing = disk.keep_writing();
     hosts.ok(first, &["volume", "attach", "vm1"]);
@@ -113,7 +113,7 @@ fn a_frozen_host_loses_the_address_and_does_not_take_it_back() {
     disk.write();
     // Noted before the freeze: who is connected is told that the host is another one.
     let other = first % 3 + 1;
-    eventually(10, "the client is noted", || {
+    eventually("the client is noted", || {
         let shown = hosts.ok(other, &["volume", "stat", "vm1"]);
         let is_noted = shown["address"]["clients"].as_array().is_some_and(|noted| noted.len() == 1);
         if is_noted { Ok(()) } else { Err(shown.to_string()) }
@@ -127,7 +127,7 @@ fn a_frozen_host_loses_the_address_and_does_not_take_it_back() {
     disk.check();
     let writing = disk.keep_writing();
     hosts.signal(first, "CONT");
-    hosts.wait_until_whole(second, 60);
+    hosts.wait_until_whole(second);
     assert_eq!(holder(&hosts, 0), second, "it stays where it is");
     let (mut disk, pause, count) = writing.stop();
     println!("the host went on: {count} writes, at most {pause:?}");
@@ -145,11 +145,11 @@ fn without_rights_the_volume_is_served_and_health_says_what_the_address_lacks() 
     for &node in &unable {
         hosts.kill(node);
         hosts.restart_without_rights(node);
-        hosts.wait_until_whole(able, 60);
+        hosts.wait_until_whole(able);
     }
     assert_eq!(holder(&hosts, 0), able);
     hosts.kill(able);
-    eventually(30, "health says which rights are missing", || {
+    eventually("health says which rights are missing", || {
         let health = hosts.run(unable[0], &["health"]);
         let is_informed = ["ADDRESS_FAULT", "vm1", "CAP_NET_ADMIN"].iter().all(|words| health.stdout.contains(words));
         if health.code == 3 && is_informed { Ok(()) } else { Err(format!("{health:?}")) }
@@ -161,7 +161,7 @@ fn without_rights_the_volume_is_served_and_health_says_what_the_address_lacks() 
     });
     // Its own lease was not renewed; there is nothing left of it when it returns, and it can.
     hosts.restart(able);
-    eventually(30, "it has started", || match hosts.run(able, &["status"]) {
+    eventually("it has started", || match hosts.run(able, &["status"]) {
         told if told.code == 0 => Ok(()),
         told => Err(told.stderr),
     });
@@ -208,7 +208,7 @@ fn an_address_that_is_somebody_elses_is_refused() {
     let told = hosts.ok(3, &["volume", "stat", "vm1"]);
     assert_eq!(told["address"]["address"], "10.77.0.50/24", "nothing changed");
     hosts.ok(3, &["volume", "set-address", "vm1", "10.77.0.60/24"]);
-    eventually(10, "the new address is there, the old one gone", || {
+    eventually("the new address is there, the old one gone", || {
         let found: Vec<String> = (1..=3).flat_map(|host| hosts.network().addresses(host)).collect();
         let has = |address: &str| found.iter().any(|found| found == address);
         if has("10.77.0.60") && !has(ADDRESS) { Ok(()) } else { Err(format!("{found:?}")) }
@@ -218,7 +218,7 @@ fn an_address_that_is_somebody_elses_is_refused() {
     disk.check();
     drop(disk);
     hosts.ok(3, &["volume", "set-address", "vm1", "--none"]);
-    eventually(10, "no address is left", || {
+    eventually("no address is left", || {
         let found: Vec<String> = (1..=3).flat_map(|host| hosts.network().addresses(host)).collect();
         if found.iter().any(|found| found == "10.77.0.60") { Err(format!("{found:?}")) } else { Ok(()) }
     });

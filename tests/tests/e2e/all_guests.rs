@@ -94,7 +94,7 @@ impl Site {
 
     /// Waits until no attempt of the schedule `all` runs or is about to.
     fn wait_for(&self, what: &str, holds: impl Fn(&Value) -> bool) {
-        eventually(90, what, || match self.ok("backup schedule show all") {
+        eventually(what, || match self.ok("backup schedule show all") {
             seen if seen["running"].is_null() && !seen["last_success"].is_null() && holds(&seen) => Ok(()),
             seen => Err(seen.to_string()),
         });
@@ -148,7 +148,7 @@ fn one_schedule_follows_all_guests_and_one_failure_stops_no_other() {
     site.ok(RUN);
     assert_eq!(site.stored(), ["db", "db", "new", "new", "old"], "a deleted guest keeps its backup");
     let snapshots = |volume: &str| site.ok(&format!("snapshot list {volume}")).as_array().map(Vec::len);
-    eventually(30, "only the bases stay", || match ["db", "new", "old"].map(snapshots) {
+    eventually("only the bases stay", || match ["db", "new", "old"].map(snapshots) {
         [Some(1), Some(1), Some(0)] => Ok(()),
         other => Err(format!("{other:?}")),
     });

@@ -91,7 +91,7 @@ async fn virtio_and_tcp_clients_survive_a_clean_restart_and_can_be_released() {
     let mut cluster = with_snapshot(cluster);
     cluster.ok(&["grant", "add", "vm1", "--network", "127.0.0.1", "--yes"]);
     let socket = cluster.dir().join("virtio/by-name/vm1");
-    eventually(30, "the volume has a socket", || socket.canonicalize().map(drop).map_err(|error| error.to_string()));
+    eventually("the volume has a socket", || socket.canonicalize().map(drop).map_err(|error| error.to_string()));
     let connect = async || {
         let stream = Stream::connect_tcp(address).await.expect("a connection");
         Client::connect(stream, &Connect::to("vm1")).await.expect("an export")
@@ -100,7 +100,7 @@ async fn virtio_and_tcp_clients_survive_a_clean_restart_and_can_be_released() {
     cluster.stop();
     cluster.start();
     let until_disconnected = |count: usize| {
-        eventually(30, "the clients are counted", || {
+        eventually("the clients are counted", || {
             let volume = cluster.ok(&["volume", "stat", "vm1"]);
             if volume["clients"] == 0 && disconnected(&volume).len() == count {
                 Ok(())
@@ -148,14 +148,14 @@ async fn a_client_stays_attached_after_a_handover_and_the_loss_of_its_node() {
         assert!(health.contains("VOLUME_LOCKED_OUT"), "the problem has ended with the refused process: {health}");
         assert!(write_at(2).status.success(), "the operator has moved the volume there");
         assert!(hosts.run(3, &["health"]).stdout.contains("TWO_WRITERS"));
-        eventually(60, "the conflict is an event", || {
+        eventually("the conflict is an event", || {
             let events = hosts.run(3, &["events"]).stdout;
             if events.contains("was disconnected from node n1") { Ok(()) } else { Err(events) }
         });
     }
 
     hosts.kill(1);
-    eventually(60, "the other nodes have a quorum", || {
+    eventually("the other nodes have a quorum", || {
         let outcome = hosts.run(3, &delete);
         assert_ne!(outcome.code, 0, "the volume was deleted");
         if outcome.stderr.contains("via node n1 may still be connected") { Ok(()) } else { Err(outcome.stderr) }

@@ -25,7 +25,7 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
     write!(stream, "DELETE /v1/nodes/{api_token} HTTP/1.1\r\nhost: xsan\r\nconnection: close\r\n\r\n").expect("sent");
     assert!(std::io::read_to_string(stream).expect("a response").contains(&api_token));
     hosts.ok(1, &["volume", "delete", "vm1", "--yes"]);
-    eventually(30, "n2 sees the deletion", || match hosts.run(2, &["events"]).stdout {
+    eventually("n2 sees the deletion", || match hosts.run(2, &["events"]).stdout {
         events if events.contains("volume_trashed") => Ok(()),
         events => Err(events),
     });
@@ -39,7 +39,7 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
     assert!(alone.stderr.contains("entries may be missing"), "{alone:?}");
     let jobs = hosts.run(2, &["job", "list"]);
     assert!(jobs.code == 0 && jobs.stderr.contains("may be out of date"), "{jobs:?}");
-    eventually(30, "n2 stores the outage", || {
+    eventually("n2 stores the outage", || {
         let events = std::fs::read_to_string(hosts.dir(2).join("log/events-1.log")).expect("its events");
         if events.contains("quorum_lost") { Ok(()) } else { Err(events) }
     });
@@ -47,7 +47,7 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
 
     hosts.restart(2);
     hosts.restart(3);
-    eventually(30, "n3 has fetched what it missed", || match hosts.run(3, &["audit"]) {
+    eventually("n3 has fetched what it missed", || match hosts.run(3, &["audit"]) {
         outcome if outcome.stdout.contains("/v1/jobs/scrub") => Ok(()),
         outcome => Err(format!("{outcome:?}")),
     });
@@ -64,11 +64,11 @@ fn the_log_names_who_deleted_a_volume_after_that_host_is_lost_and_all_others_hav
     assert_eq!(found[0]["role"], "admin");
 
     hosts.restart(1);
-    eventually(30, "n1 has the log again without being asked", || {
+    eventually("n1 has the log again without being asked", || {
         let log = std::fs::read_to_string(hosts.dir(1).join("log/audit-1.log")).unwrap_or_default();
         if log.contains("DELETE /v1/volumes/vm1") { Ok(()) } else { Err(log) }
     });
-    hosts.wait_until_whole(2, 60);
+    hosts.wait_until_whole(2);
     let events = hosts.run(2, &["events"]).stdout;
     for once in ["volume_made", "volume_trashed", "after an unclean shutdown"] {
         assert_eq!(events.matches(once).count(), 1, "{once}: {events}");
@@ -102,7 +102,7 @@ fn an_operator_that_has_used_its_share_of_the_log_is_refused_and_others_are_not(
         let link = |line: &str| Some(line.trim().strip_prefix("console ")?.split('/').nth(2)?.to_owned());
         cluster.log().lines().find_map(link)
     };
-    eventually(60, "the address is printed", || address().map(drop).ok_or_else(|| cluster.log()));
+    eventually("the address is printed", || address().map(drop).ok_or_else(|| cluster.log()));
     let [busy, other] = ["busy", "other"].map(|name| {
         cluster.ok(&["api-token", "create", name, "--role", "operator"])["token"].as_str().expect("a token").to_owned()
     });

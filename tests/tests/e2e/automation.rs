@@ -26,7 +26,7 @@ fn start_without(hosts: &Hosts, node: usize, repository: &Path, words: &str) -> 
     run(hosts, node, "backup repository show nas");
     std::fs::rename(repository, repository.with_extension("away")).expect("moved");
     let id = run(hosts, node, &format!("{words} --no-wait"))["id"].clone();
-    eventually(60, "the job says why it waits", || {
+    eventually("the job says why it waits", || {
         let jobs = run(hosts, 1, "job history");
         let is_waiting =
             jobs.as_array().into_iter().flatten().any(|job| job["id"] == id && job["waits_for"].is_string());
@@ -101,12 +101,12 @@ fn a_host_that_freezes_during_a_restore_from_s3_neither_blocks_nor_overwrites_a_
     let backup = run(&hosts, 1, "job backup db --to nas")["result"].clone();
     run(&hosts, 1, "policy create slow --max-bandwidth 1MiB");
     let job = run(&hosts, 3, &format!("job restore {} again --from nas --policy slow --no-wait", text(&backup)));
-    eventually(60, "the restore writes", || match run(&hosts, 1, "volume stat again") {
+    eventually("the restore writes", || match run(&hosts, 1, "volume stat again") {
         volume if volume["clients"].as_u64() > Some(0) || volume["incomplete"].is_null() => Ok(()),
         volume => Err(volume.to_string()),
     });
     hosts.signal(3, "STOP");
-    eventually(60, "a leader lifts the limit", || match hosts.run(1, &["volume", "set", "again", "--no-policy"]) {
+    eventually("a leader lifts the limit", || match hosts.run(1, &["volume", "set", "again", "--no-policy"]) {
         outcome if outcome.code == 0 => Ok(()),
         outcome => Err(outcome.stderr),
     });
@@ -115,7 +115,7 @@ fn a_host_that_freezes_during_a_restore_from_s3_neither_blocks_nor_overwrites_a_
     assert!(!volume.contains("(pid "), "{volume}");
     io(&hosts, "again", &["read -P 1 0 16M", "write -P 2 0 16M"]);
     hosts.signal(3, "CONT");
-    hosts.wait_until_whole(3, 120);
+    hosts.wait_until_whole(3);
     io(&hosts, "again", &["read -P 2 0 16M"]);
 }
 
@@ -214,7 +214,7 @@ fn a_failed_job_is_a_problem_with_events_on_every_host_until_it_is_repeated_or_d
     };
     let wait_for_event = |id: &str, kind: &str| {
         for node in 1..=3 {
-            eventually(60, kind, || {
+            eventually(kind, || {
                 let events = hosts.run(node, &["events"]).stdout;
                 let parsed = events.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
                 let count = parsed.filter(|it| it["kind"] == kind && it["subject"] == id).count();

@@ -115,7 +115,7 @@ async fn a_locked_backup_is_restored_after_everything_that_can_be_deleted_was() 
     let versions = store.versions().expect("a bucket");
     let written = versions.list(String::new()).await.expect("versions").iter().map(|it| it.written_at).max();
     let before = xsan_api::text::time_of(written.expect("objects"));
-    eventually(5, "the next second", || {
+    eventually("the next second", || {
         let now = xsan_api::text::time_of(xsan_env::OsRuntime::current().wall_millis());
         if now > before { Ok(()) } else { Err(now) }
     });
@@ -211,7 +211,7 @@ mod soak {
     async fn restore_after_a_renewal_and_backdated_deletions(variables: &[(&'static str, String)]) {
         const PLACE: &str = "s3://locked/r";
         let create = || request(variables, "PUT", "locked", "x-amz-bucket-object-lock-enabled: true");
-        eventually(60, "the bucket is created", || create().ok_or_else(String::new));
+        eventually("the bucket is created", || create().ok_or_else(String::new));
         let (cluster, volume) = (Cluster::started(), noise(8 * MIB));
         let ok = |words: &str| {
             let outcome = outcome(cluster.client().args(words.split(' ')).envs(variables.to_vec()));
@@ -224,7 +224,7 @@ mod soak {
         ok(&format!("backup create v --to {PLACE}"));
         let now = || xsan_api::text::time_of(xsan_env::OsRuntime::current().wall_millis()).replace(' ', "T");
         let before = now();
-        eventually(5, "the next second", || (now() > before).ok_or_else(String::new));
+        eventually("the next second", || (now() > before).ok_or_else(String::new));
         guest.write(0, &[7; 4096], 0).await.expect("a write");
         ok(&format!("backup lock {PLACE} --period 2d --yes"));
         ok(&format!("backup create v --to {PLACE}"));

@@ -24,15 +24,12 @@ fn health_reports_the_damage_that_a_verification_finds_until_the_backup_is_delet
     cluster.ok(&["volume", "import", &image, "vm1"]);
     cluster.ok(&[arguments("backup schedule set db vm1 --every 1d --to"), vec![&place]].concat());
     let show = || cluster.ok(&arguments("backup schedule show db"));
-    eventually(60, "the first backup", || expect(!show()["last_success"].is_null(), &show()));
+    eventually("the first backup", || expect(!show()["last_success"].is_null(), &show()));
     let damaged = cluster.ok(&["backup", "list", &place])[0]["id"].as_str().expect("an ID").to_owned();
     std::fs::remove_dir_all(format!("{place}/packs")).expect("its data");
 
     assert_eq!(cluster.run(&["backup", "verify", &place]).code, 3);
-    eventually(60, "health reports it", || {
-        let health = cluster.run(&["health"]).stdout;
-        expect(health.contains("damage in 1 earlier backup"), &health.into())
-    });
+    cluster.wait_for_problem("BACKUP_FAILED", &["1 earlier backup"]);
     cluster.ok(&["backup", "prune", &place, &damaged, "--yes"]);
     cluster.ok(&arguments("backup schedule run db --wait"));
     cluster.ok(&["backup", "verify", &place]);
@@ -51,7 +48,7 @@ fn a_schedule_verifies_its_backups_and_the_advice_for_damage_works() {
     let set = cluster.ok(&[arguments("backup schedule set db vm1 vm2 --every 1d --to"), vec![&place]].concat());
     assert_eq!(set["schedule"]["verification"]["every_seconds"], 7 * 86_400, "{set}");
     let show = || cluster.ok(&arguments("backup schedule show db"));
-    eventually(60, "the first backup", || expect(!show()["last_success"].is_null(), &show()));
+    eventually("the first backup", || expect(!show()["last_success"].is_null(), &show()));
     let verify = || cluster.run(&arguments("backup schedule verify db --wait"));
     let found = |done: xsan_tests::Outcome| (done.code, done.json()["damaged"].as_u64());
 
@@ -70,7 +67,7 @@ fn a_schedule_verifies_its_backups_and_the_advice_for_damage_works() {
     let health = || cluster.run(&["health"]).stdout;
     let advice = format!("`xsan backup verify {place} --full` shows");
     assert!(health().contains("BACKUP_VERIFY_FAILED") && health().contains(&advice), "{}", health());
-    eventually(60, "a new backup replaces it", || expect(show()["last_success"]["attempt"] == 2, &show()));
+    eventually("a new backup replaces it", || expect(show()["last_success"]["attempt"] == 2, &show()));
     cluster.ok(&["backup", "prune", &place, id, "--yes"]);
     assert_eq!(found(verify()), (0, Some(0)));
     assert!(!health().contains("BACKUP_VERIFY"), "{}", health());
@@ -115,7 +112,7 @@ fn a_schedule_prunes_only_its_own_backups_and_reports_a_missing_repository() {
     assert!(!cluster.run(&["health"]).stdout.contains("BACKUP_"));
 
     cluster.ok(&arguments("backup schedule remove db"));
-    eventually(30, "its snapshots are deleted", || {
+    eventually("its snapshots are deleted", || {
         let snapshots = cluster.ok(&arguments("snapshot list log"));
         expect(snapshots.as_array().is_some_and(Vec::is_empty), &snapshots)
     });
@@ -129,7 +126,7 @@ async fn a_snapshot_that_was_prepared_for_a_schedule_does_not_replace_its_backup
     cluster.create_volume("vm1", "16MiB");
     let set = cluster.ok(&[arguments("backup schedule set db vm1 --every 1d --keep 1 --to"), vec![&place]].concat());
     let show = || cluster.ok(&arguments("backup schedule show db"));
-    eventually(60, "the first backup", || expect(!show()["last_success"].is_null(), &show()));
+    eventually("the first backup", || expect(!show()["last_success"].is_null(), &show()));
     let id = &set["schedule"]["label"].as_str().expect("a label")[3..];
     let next = show()["last_success"]["attempt"].as_u64().expect("a number") + 1;
     cluster.ok(&["snapshot", "create", &format!("vm1@backup-schedule-{id}-{next}")]);
@@ -167,7 +164,7 @@ mod soak {
                 &["backup", "schedule", "set", "nightly", "vm1", "--every", "1d", "--keep", "1", "--to", &place],
             );
             let mut seen = Value::Null;
-            eventually(60, "the backup sends data", || {
+            eventually("the backup sends data", || {
                 let has_draft = std::fs::read_dir(&drafts).is_ok_and(|mut drafts| drafts.next().is_some());
                 seen = show(&hosts, 1);
                 expect(has_draft || !seen["last_success"].is_null(), &seen)
@@ -185,7 +182,7 @@ mod soak {
             hosts.signal(victim, "CONT");
         };
         hosts.kill(victim);
-        eventually(120, "another host stores the backup", || {
+        eventually("another host stores the backup", || {
             let seen = show(&hosts, other);
             expect(!seen["last_success"].is_null(), &seen)
         });

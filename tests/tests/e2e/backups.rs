@@ -89,7 +89,7 @@ async fn a_backup_that_was_killed_is_gone_on_with() {
     let mut killed = Command::new(program());
     killed.arg("--admin").arg(cluster.home().join("admin.sock")).args(["backup", "create", "vm1", "--to", &place]);
     let mut killed = killed.stdin(Stdio::null()).spawn().expect("the program runs");
-    eventually(60, "something is sent", || if packs(&place).is_empty() { Err("nothing".into()) } else { Ok(()) });
+    eventually("something is sent", || if packs(&place).is_empty() { Err("nothing".into()) } else { Ok(()) });
     killed.kill().expect("it runs");
     killed.wait().expect("it ends");
     assert_eq!(cluster.ok(&["backup", "list", &place]).as_array().map(Vec::len), Some(0), "it was not complete");
@@ -300,4 +300,24 @@ async fn the_advice_for_several_unreadable_backups_works_as_printed() {
     let advice = verified.stdout.lines().find_map(|line| line.split_once(": xsan ")).expect("advice").1;
     cluster.ok(&advice.split(' ').chain(["--yes"]).collect::<Vec<_>>());
     assert_eq!(cluster.ok(&["backup", "verify", &place, "--full"])["backups"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_repositories_at_one_location_each_keep_their_own_base() {
+    let cluster = Cluster::started();
+    cluster.create_volume("vm1", "64MiB");
+    let root = place(&cluster);
+    let (place, shelf) = (format!("{root}/mounted"), format!("{root}/shelf"));
+    let create = || cluster.run(&["backup", "create", "vm1", "--to", &place]);
+    cluster.guest("vm1").await.write(0, &noise(4 * MIB), 0).await.expect("a write");
+    assert_eq!(create().code, 0);
+
+    std::fs::rename(&place, &shelf).expect("a rename");
+    let second = create();
+    assert!(second.code == 0 && !second.stderr.contains("interrupted"), "{second:?}");
+    assert_eq!(cluster.ok(&["backup", "list", &place]).as_array().map(Vec::len), Some(1));
+
+    std::fs::remove_dir_all(&place).and_then(|()| std::fs::rename(&shelf, &place)).expect("the first one is back");
+    let third = create().json();
+    assert!(third["sent_bytes"].as_u64().is_some_and(|sent| sent < 1 << 20), "it is incremental: {third}");
 }

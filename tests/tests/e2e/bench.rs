@@ -25,7 +25,7 @@ impl Drop for Running {
 
 /// Waits until the cluster has exactly these volumes: the name of a user's, and whether a benchmark's is in use.
 fn wait_for_volumes(cluster: &Cluster, expected: &[&str]) {
-    eventually(60, "the expected volumes exist", || {
+    eventually("the expected volumes exist", || {
         let status = cluster.status();
         let volumes = status["volumes"].as_array().expect("volumes").iter();
         let mut found: Vec<&str> = volumes
@@ -80,17 +80,17 @@ fn a_killed_measurement_is_cleaned_up(cluster: &Cluster) {
         volumes.iter().find(|volume| volume["incomplete"]["operation"] == "benchmark").cloned()
     };
     // It is repeated if the kill comes too late: the volume has no mark while its snapshot is taken.
-    eventually(120, "the volume of a killed measurement is deleted", || {
+    eventually("the volume of a killed measurement is deleted", || {
         let command = cluster.client().args(["policy", "reservable", "--measure"]).stderr(Stdio::null()).spawn();
         let mut measurement = Running(command.expect("it starts"));
-        eventually(120, "it measures", || {
+        eventually("it measures", || {
             match marked().is_some() || measurement.0.try_wait().expect("a state").is_some() {
                 true => Ok(()),
                 false => Err("no volume has the mark".to_owned()),
             }
         });
         drop(measurement);
-        eventually(60, "it is known to have ended", || match marked() {
+        eventually("it is known to have ended", || match marked() {
             Some(volume) if volume["incomplete"]["running"] != false => Err(volume.to_string()),
             _ => Ok(()),
         });

@@ -53,7 +53,7 @@ async fn guests_keep_writing_through_a_rotation_and_old_certificates_are_refused
     let keeps_writing = || {
         let before = budget.load(Ordering::Relaxed);
         let has_written = || budget.load(Ordering::Relaxed) + (1 << 20) < before;
-        eventually(30, "the guest writes", || if has_written() { Ok(()) } else { Err("no progress".to_owned()) });
+        eventually("the guest writes", || if has_written() { Ok(()) } else { Err("no progress".to_owned()) });
     };
     keeps_writing();
     let old = identity(&hosts, 2);
@@ -64,9 +64,9 @@ async fn guests_keep_writing_through_a_rotation_and_old_certificates_are_refused
     assert!((0..3).all(|node| rotated[node]["generation"] == 1), "{rotated}");
     keeps_writing();
     budget.store(1 << 20, Ordering::Relaxed);
-    within(30, "the guest ends", writing).await.expect("no request failed").1.expect("it was never disconnected");
+    within("the guest ends", writing).await.expect("no request failed").1.expect("it was never disconnected");
     assert_ne!(identity(&hosts, 2).key, old.key);
-    within(30, "n1 refuses the old certificate", assert_refused(&open)).await;
+    within("n1 refuses the old certificate", assert_refused(&open)).await;
     assert!(is_served(&peer(&hosts, &identity(&hosts, 2), 1)).await);
 
     // n3 misses the rotations of the others, and its own.
@@ -77,11 +77,11 @@ async fn guests_keep_writing_through_a_rotation_and_old_certificates_are_refused
     hosts.kill(2);
     hosts.restart(2);
     hosts.restart(3);
-    eventually(60, "n3 has rotated", || {
+    eventually("n3 has rotated", || {
         let list = hosts.ok(1, &["certificate", "list"]);
         if (0..3).all(|node| list[node]["generation"] == 2) { Ok(()) } else { Err(list.to_string()) }
     });
-    within(30, "n1 refuses the old certificate", assert_refused(&peer(&hosts, &old, 1))).await;
-    hosts.wait_until_whole(3, 60);
+    within("n1 refuses the old certificate", assert_refused(&peer(&hosts, &old, 1))).await;
+    hosts.wait_until_whole(3);
     read_all_back(&mut hosts.connect(1, "vm1").await.expect("served"), &ledger, "after the rotations").await;
 }

@@ -22,7 +22,7 @@ fn entry(hosts: &Hosts, list: &str, name: &str) -> Value {
 }
 
 fn wait_until_used(hosts: &Hosts, class: &str, mib: impl std::ops::RangeBounds<u64>) {
-    eventually(90, "the data is on its class", || match entry(hosts, "classes", class) {
+    eventually("the data is on its class", || match entry(hosts, "classes", class) {
         class if class["used"].as_u64().is_some_and(|used| mib.contains(&(used >> 20))) => Ok(()),
         _ => Err(hosts.status(1).to_string()),
     });
@@ -55,18 +55,18 @@ async fn a_pool_is_restricted_after_its_plan_and_a_volume_moves_between_classes(
     assert_eq!(entry(&hosts, "classes", "ssd")["pools"], json!(["default.index"]));
     write_some(hosts.dir(2), "vm1", &ledger, &mut random, 2, 2 << 20).await;
     ok(&hosts, "volume attach vm1");
-    hosts.wait_until_whole(1, 90);
+    hosts.wait_until_whole(1);
     wait_until_used(&hosts, "hdd", empty_mib + 16..);
     assert!(!hosts.run(1, &["health"]).stdout.contains("POOL_MIXED_CLASSES"));
 
     hosts.kill(3);
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 2 << 20).await;
     hosts.restart(3);
-    hosts.wait_until_whole(1, 90);
+    hosts.wait_until_whole(1);
     ok(&hosts, "policy create fast --class ssd --replicas 2");
     ok(&hosts, "volume set vm1 --policy fast");
     wait_until_used(&hosts, "hdd", ..empty_mib + 8);
-    eventually(60, "the pool is empty", || match hosts.run(1, &["pool", "delete", "default"]) {
+    eventually("the pool is empty", || match hosts.run(1, &["pool", "delete", "default"]) {
         deleted if deleted.code == 0 => Ok(()),
         refused => Err(format!("{refused:?}")),
     });
@@ -106,7 +106,7 @@ async fn writes_continue_while_the_journal_class_is_full() {
     drop(filler);
     ok(&hosts, "volume delete filler --yes --now --force");
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 1 << 20).await;
-    eventually(60, "the journal returns", || if is_misplaced() { Err("it is misplaced".into()) } else { Ok(()) });
+    eventually("the journal returns", || if is_misplaced() { Err("it is misplaced".into()) } else { Ok(()) });
     let mut guest = hosts.connect(3, "vm1").await.expect("the volume is served");
     read_all_back(&mut guest, &ledger, "after the journal has returned").await;
 }
@@ -132,7 +132,7 @@ fn a_new_cluster_knows_its_classes_before_its_first_pool() {
         Ok(hosts) => hosts,
         Err(reason) => return skipped(&format!("no network namespaces here: {reason}")),
     };
-    eventually(60, "both devices have a class", || match ok(&hosts, "device list") {
+    eventually("both devices have a class", || match ok(&hosts, "device list") {
         devices if devices[0]["class"] == "ssd" && devices[1]["class"] == "ssd" => Ok(()),
         devices => Err(devices.to_string()),
     });

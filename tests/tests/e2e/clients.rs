@@ -38,7 +38,7 @@ fn a_clean_restart_under_load_is_a_pause_for_guests_and_no_error() {
     let mut guest = writing(&cluster);
     for restart in 0..=rounds(2) {
         let before = written(&cluster);
-        eventually(60, "the guest writes", || {
+        eventually("the guest writes", || {
             assert!(guest.0.try_wait().expect("a child").is_none(), "it was given an error by restart {restart}");
             if written(&cluster) > before + 50 { Ok(()) } else { Err("nothing yet".into()) }
         });
@@ -62,7 +62,7 @@ async fn a_second_process_reads_and_may_write_only_to_a_shared_volume() {
     let mut refused = tool("qemu-io");
     refused.args(["-f", "raw", "-c", "write -P 2 0 4k", &uri]).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut refused = refused.spawn().expect("qemu-io runs");
-    eventually(10, "the second writer is told of", || {
+    eventually("the second writer is told of", || {
         let health = cluster.run(&["health"]);
         let of_both = health.stdout.matches("unix:pid=").count() == 2;
         if of_both && health.stdout.contains("TWO_WRITERS") { Ok(()) } else { Err(health.stdout) }

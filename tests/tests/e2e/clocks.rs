@@ -11,7 +11,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 fn wait_for_skew(hosts: &Hosts, nodes: &[&str]) {
-    eventually(60, &format!("health reports the clocks of {nodes:?}"), || {
+    eventually(&format!("health reports the clocks of {nodes:?}"), || {
         let status = hosts.status(2);
         let problems = status["problems"].as_array().into_iter().flatten();
         let skewed: Vec<&Value> = problems.filter(|it| it["code"] == "CLOCK_SKEW").map(|it| &it["subject"]).collect();
@@ -31,16 +31,13 @@ fn the_clock_of_one_host_ends_no_lock_and_no_token_and_is_reported() {
     hosts.kill(1);
     hosts.machine(1).set_date(-20_000 * DAY_MILLIS);
     hosts.restart(1);
-    hosts.wait_until_whole(1, 90);
+    hosts.wait_until_whole(1);
     wait_for_skew(&hosts, &["n1"]);
     hosts.ok(1, &words("snapshot create vm1@locked --lock 1d"));
     hosts.ok(1, &words("api-token create day --role viewer --for 1d"));
 
     hosts.machine(1).set_date(40 * DAY_MILLIS);
-    eventually(60, "the clock of n1 is ahead", || match hosts.run(2, &["health"]).stdout {
-        health if health.contains("ahead of") => Ok(()),
-        health => Err(health),
-    });
+    hosts.wait_for_problem(2, "CLOCK_SKEW", &["n1", "ahead"]);
     for node in 1..=2 {
         for command in ["snapshot delete vm1@locked --yes", "volume delete vm1 --now --with-snapshots --yes"] {
             let refused = hosts.run(node, &words(command));
@@ -50,7 +47,7 @@ fn the_clock_of_one_host_ends_no_lock_and_no_token_and_is_reported() {
     }
 
     hosts.machine(3).set_date(40 * DAY_MILLIS);
-    eventually(60, "the lock ends by most clocks", || match hosts.run(2, &words("snapshot delete vm1@locked --yes")) {
+    eventually("the lock ends by most clocks", || match hosts.run(2, &words("snapshot delete vm1@locked --yes")) {
         deleted if deleted.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });
@@ -66,13 +63,13 @@ fn a_jump_of_the_only_clock_ends_no_lock_even_across_a_reboot() {
     cluster.create_volume("vm1", "16MiB");
     cluster.ok(&words("snapshot schedule vm1 --every 1d --daily 7"));
     cluster.ok(&words("snapshot create vm1@short --lock 1s"));
-    eventually(60, "a lock ends in time", || match cluster.run(&words("snapshot delete vm1@short --yes")) {
+    eventually("a lock ends in time", || match cluster.run(&words("snapshot delete vm1@short --yes")) {
         deleted if deleted.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });
     cluster.ok(&words("snapshot create vm1@locked --lock 1d"));
     machine.jump(40 * DAY_MILLIS);
-    eventually(60, "the clock has jumped", || {
+    eventually("the clock has jumped", || {
         let refused = cluster.run(&words("snapshot delete vm1@locked --yes"));
         assert!(refused.stderr.contains("is locked"), "{refused:?}");
         if refused.stderr.contains("this host's clock") { Ok(()) } else { Err(refused.stderr) }
@@ -97,7 +94,7 @@ fn schedules_run_on_every_host_while_two_clocks_disagree() {
         hosts.ok(node, &words(&format!("volume create vm{node} --size 16MiB")));
         hosts.ok(node, &words(&format!("volume attach vm{node}")));
         hosts.ok(node, &words(&format!("snapshot schedule vm{node} --every 1h --keep 2")));
-        eventually(60, "the schedule has run", || match hosts.ok(node, &words(&format!("snapshot list vm{node}"))) {
+        eventually("the schedule has run", || match hosts.ok(node, &words(&format!("snapshot list vm{node}"))) {
             listed if listed.as_array().is_some_and(|all| all.len() == 1) => Ok(()),
             listed => Err(listed.to_string()),
         });

@@ -45,7 +45,7 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     assert!(refused.code == INVALID, "something may be on its way to the first one: {refused:?}");
     let tier = |hosts: &Hosts| hosts.ok(3, &["tier", "status"])[0].clone();
     let live = |hosts: &Hosts| tier(hosts)["live_bytes"].as_u64().expect("a number");
-    eventually(120, "nine tenths are in the bucket", || {
+    eventually("nine tenths are in the bucket", || {
         if live(&hosts) >= BYTES * 9 / 10 { Ok(()) } else { Err(tier(&hosts).to_string()) }
     });
 
@@ -54,19 +54,16 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     std::fs::rename(&bucket, &away).expect("moved");
     std::fs::create_dir(&bucket).expect("a directory");
     guest.write(BYTES, &content[..MIB as usize], 0).await.expect("a write");
-    eventually(60, "new data stays on the hosts", || {
-        let health = hosts.run(2, &["health"]).stdout;
-        if health.contains("uploads of cold data have stopped") { Ok(()) } else { Err(health) }
-    });
+    hosts.wait_for_problem(2, "TIER_SILENT", &["uploads"]);
     let mut reading = Box::pin(guest.read(0, MIB));
     assert!(tokio::time::timeout(Duration::from_secs(5), &mut reading).await.is_err(), "it waits");
-    eventually(30, "the reason is told", || {
+    eventually("the reason is told", || {
         let health = hosts.run(2, &["health"]).stdout;
         if health.contains("mounted") && health.contains("vm1") { Ok(()) } else { Err(health) }
     });
     std::fs::remove_dir(&bucket).expect("nothing went there");
     std::fs::rename(&away, &bucket).expect("moved");
-    let found = within(60, "the read goes on", reading).await.expect("a read");
+    let found = within("the read goes on", reading).await.expect("a read");
     assert!(found == content[..MIB as usize]);
     drop(guest);
 
@@ -77,8 +74,8 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
 
     // Whoever serves it.
     let mut guest = hosts.connect(3, "vm1").await.expect("let in");
-    assert!(within(120, "all of it is read", read_all(&mut guest)).await == content);
-    eventually(60, "the next owner removes an abandoned upload", || {
+    assert!(within("all of it is read", read_all(&mut guest)).await == content);
+    eventually("the next owner removes an abandoned upload", || {
         if abandoned.exists() { Err("it exists".into()) } else { Ok(()) }
     });
     hosts.ok(1, &["snapshot", "create", "vm1@before"]);
@@ -88,17 +85,17 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     hosts.ok(1, &["snapshot", "create", "idle@before"]);
     idle.command(xsan_gateway::nbd::proto::command::TRIM, 0, PART as u64, 0).await.expect("a trim");
     idle.disconnect().await.expect("it leaves");
-    eventually(120, "only a snapshot of an idle volume needs its cold data", || {
+    eventually("only a snapshot of an idle volume needs its cold data", || {
         let stored = entries(&entries(&bucket)[0]).into_iter().filter(|entry| entry.is_dir()).count();
         (stored == 2).ok_or_else(|| format!("{stored} volumes are in the bucket"))
     });
     hosts.signal(1, "TERM");
     hosts.reap(1);
     hosts.restart(1);
-    hosts.wait_until_whole(1, 120);
+    hosts.wait_until_whole(1);
     guest.write(0, &vec![7; PART], 0).await.expect("a write");
     hosts.ok(1, &["pool", "set", &pool, "--no-tier"]);
-    eventually(180, "all of it is back", || match tier(&hosts) {
+    eventually("all of it is back", || match tier(&hosts) {
         tier if tier["bytes"] == 0 && tier["unknown"] == serde_json::json!([]) => Ok(()),
         tier => Err(tier.to_string()),
     });
@@ -135,7 +132,7 @@ async fn read_cold_data_despite<const N: usize>(faults: [Fault; N]) {
     // What is not there for sure stays on devices.
     proxy.fail(Fault::Lying, 0..4);
     // Shards serve reads until they are freed, which may be long after the bucket has their segment.
-    eventually(180, "devices hold less than one volume needs", || match cluster.used_bytes() {
+    eventually("devices hold less than one volume needs", || match cluster.used_bytes() {
         used if used < 12 * MIB * 6 / 4 => Ok(()),
         used => Err(format!("{used} bytes; {}", cluster.ok(&["tier", "status"]))),
     });
@@ -144,7 +141,7 @@ async fn read_cold_data_despite<const N: usize>(faults: [Fault; N]) {
         let mut guest = cluster.guest(&volume).await;
         // A read that gets wrong bytes three times fails.
         proxy.fail(fault, 0..if fault == Fault::Lying { 2 } else { 3 });
-        let found = within(150, &volume, guest.read(0, 12 * MIB)).await.expect("a read");
+        let found = within(&volume, guest.read(0, 12 * MIB)).await.expect("a read");
         assert!(found == content, "{volume}: wrong bytes");
         assert!(proxy.met() > 0, "{volume}: the server was not asked");
     }
@@ -153,7 +150,7 @@ async fn read_cold_data_despite<const N: usize>(faults: [Fault; N]) {
         cluster.ok(&["volume", "delete", &format!("{fault:?}"), "--now", "--yes", "--force"]);
     }
     let objects = crate::objects::objects(&place, &server.variables(&proxy)).await;
-    eventually(60, "nothing of deleted volumes is left there", || {
+    eventually("nothing of deleted volumes is left there", || {
         let list = || tokio::runtime::Handle::current().block_on(objects.list(String::new()));
         let left = tokio::task::block_in_place(list).expect("a listing");
         if left.len() == 1 { Ok(()) } else { Err(format!("{left:?}")) }
@@ -174,7 +171,7 @@ async fn cold_volume() -> (Cluster, PathBuf, Vec<u8>) {
     let bucket = cluster.dir().with_file_name("bucket");
     std::fs::create_dir(&bucket).expect("a directory");
     cluster.ok(&["pool", "set", "default", "--tier", &bucket.display().to_string(), "--cold-after", "1s"]);
-    eventually(120, "the shards are freed", || match cluster.used_bytes() {
+    eventually("the shards are freed", || match cluster.used_bytes() {
         used if used < 6 * MIB && cluster.ok(&["tier", "status"])[0]["live_bytes"] == 12 * MIB => Ok(()),
         used => Err(format!("{used} bytes; {}", cluster.ok(&["tier", "status"]))),
     });
@@ -195,11 +192,7 @@ async fn a_directory_tier_is_private() {
     // As an earlier release left it.
     std::fs::set_permissions(&top, std::fs::Permissions::from_mode(0o755)).expect("changed");
     cluster.start();
-    eventually(
-        30,
-        "the existing tier is private",
-        || if mode(&top) == 0o700 { Ok(()) } else { Err("it is not".into()) },
-    );
+    eventually("the existing tier is private", || if mode(&top) == 0o700 { Ok(()) } else { Err("it is not".into()) });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -214,7 +207,7 @@ async fn the_status_counts_cold_data_in_its_own_bucket_and_names_what_needs_it()
     cluster.ok(&["snapshot", "delete", "vm1@s", "--yes"]);
     cluster.guest("vm1").await.write(0, &vec![1; 12 * MIB as usize], 0).await.expect("a write");
     cluster.ok(&["volume", "set", "vm1", "--pool", "second", "--allow-less-redundancy"]);
-    eventually(60, "only the clone needs the first bucket", || {
+    eventually("only the clone needs the first bucket", || {
         let mut command = std::process::Command::new(program());
         let text =
             outcome(command.arg("--admin").arg(cluster.home().join("admin.sock")).args(["tier", "status"])).stdout;
@@ -238,14 +231,14 @@ async fn a_cold_loss_that_a_read_or_a_scrub_finds_is_known_to_later_owners_until
         }
     };
     let reports = |cluster: &Cluster, is_lost: bool| {
-        eventually(60, &format!("health reports a loss: {is_lost}"), || {
+        eventually(&format!("health reports a loss: {is_lost}"), || {
             let health = cluster.run(&["health"]).stdout;
             if health.contains("COLD_DATA_LOST") == is_lost { Ok(()) } else { Err(health) }
         });
     };
     let scrub = |cluster: &Cluster| {
         cluster.ok(&["scrub", "start"]);
-        eventually(60, "the scrub ends", || match cluster.ok(&["tier", "status"])[0]["scrub"].clone() {
+        eventually("the scrub ends", || match cluster.ok(&["tier", "status"])[0]["scrub"].clone() {
             scrub if scrub["read_bytes"].is_null() && scrub["unchecked_volumes"] == 0 => Ok(()),
             scrub => Err(scrub.to_string()),
         });
@@ -278,7 +271,7 @@ mod soak {
     use super::*;
 
     fn reports_loss(hosts: &Hosts, at: usize, is_lost: bool) {
-        eventually(120, &format!("n{at} reports a loss: {is_lost}"), || {
+        eventually(&format!("n{at} reports a loss: {is_lost}"), || {
             let health = hosts.run(at, &["health"]).stdout;
             if !health.is_empty() && health.contains("COLD_DATA_LOST") == is_lost { Ok(()) } else { Err(health) }
         });
@@ -289,7 +282,7 @@ mod soak {
         let state = || hosts.ok(at, &["tier", "status"])[0]["scrub"].clone();
         let before = state();
         start();
-        eventually(120, "the scrub ends", || match state() {
+        eventually("the scrub ends", || match state() {
             scrub if scrub != before && scrub["read_bytes"].is_null() && scrub["unchecked_volumes"] == 0 => Ok(()),
             scrub => Err(scrub.to_string()),
         });
@@ -297,7 +290,7 @@ mod soak {
 
     fn leader(hosts: &Hosts) -> usize {
         let mut leader = None;
-        eventually(120, "three voters and a leader", || {
+        eventually("three voters and a leader", || {
             let status = hosts.status(1);
             let nodes = status["nodes"].as_array().expect("nodes");
             leader = nodes.iter().position(|node| node["metadata"] == "leader");
@@ -332,7 +325,7 @@ mod soak {
         guest.write(0, &content, 0).await.expect("a write");
         let pool = hosts.status(1)["pools"][0]["name"].as_str().expect("a name").to_owned();
         hosts.ok(1, &["pool", "set", &pool, "--tier", &place, "--cold-after", "1s"]);
-        eventually(180, "the shards are freed", || {
+        eventually("the shards are freed", || {
             let (devices, tier) = (hosts.ok(1, &["device", "list"]), hosts.ok(1, &["tier", "status"]));
             let used: u64 =
                 devices.as_array().expect("a list").iter().map(|it| it["used"].as_u64().expect("bytes")).sum();
@@ -353,26 +346,17 @@ mod soak {
 
         hosts.kill(owner);
         drop(guest);
-        eventually(120, "the owner is down", || match hosts.state(third, owner) {
-            state if state == "down" => Ok(()),
-            state => Err(state),
-        });
+        hosts.wait_for_state(third, owner, "down");
         reports_loss(&hosts, third, true);
         let mut guest = hosts.connect(third, "vm1").await.expect("let in");
         assert!(hosts.ok(third, &["volume", "stat", "vm1"])["engine"]["segments_lost"].as_u64() > Some(0));
         restart(&mut hosts, owner);
-        eventually(120, "the first owner is up", || match hosts.state(third, owner) {
-            state if state == "up" => Ok(()),
-            state => Err(state),
-        });
+        hosts.wait_for_state(third, owner, "up");
 
         let gone = leader(&hosts);
         let other = if gone == owner { first } else { owner };
         hosts.kill(gone);
-        eventually(120, "the leader is down", || match hosts.state(other, gone) {
-            state if state == "down" => Ok(()),
-            state => Err(state),
-        });
+        hosts.wait_for_state(other, gone, "down");
         reports_loss(&hosts, other, true);
         if gone == third {
             guest = hosts.connect(other, "vm1").await.expect("let in");
@@ -416,10 +400,7 @@ mod soak {
         cluster.ok(&["pool", "set", "default", "--no-tier"]);
         let mut guest = cluster.guest("vm1").await;
         guest.write(16 * MIB, &content[..4096], 0).await.expect("a write");
-        eventually(90, "health reports the recall that hangs", || {
-            let health = cluster.run(&["health"]).stdout;
-            if health.contains("reads of cold data are blocked: no response") { Ok(()) } else { Err(health) }
-        });
+        cluster.wait_for_problem("TIER_SILENT", &["reads", "no response"]);
         cluster.ok(&["snapshot", "create", "vm1", "--name", "hung"]);
         assert!(guest.read(16 * MIB, 4096).await.expect("a read") == content[..4096]);
         drop(guest);
@@ -445,7 +426,7 @@ mod soak {
         cluster.start();
         let mut guest = cluster.guest("vm1").await;
         let is_confirmed = |wanted: bool| {
-            eventually(60, &format!("the loss is confirmed: {wanted}"), || {
+            eventually(&format!("the loss is confirmed: {wanted}"), || {
                 let volume = cluster.ok(&["volume", "stat", "vm1"]);
                 let is_fact = volume["redundancy"] == "lost" && volume["loss_unconfirmed"] != true;
                 if is_fact == wanted { Ok(()) } else { Err(volume.to_string()) }

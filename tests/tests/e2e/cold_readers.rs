@@ -21,7 +21,7 @@ fn mounted_on(nodes: &[usize]) -> Hosts {
         mount(&hosts, node, nodes.contains(&node));
         hosts.restart_in_own_dir(node);
     }
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts
 }
 
@@ -44,7 +44,7 @@ mod soak {
     const BYTES: u64 = 16 << 20;
 
     fn wait_for(hosts: &Hosts, what: &str, is_so: impl Fn(&serde_json::Value) -> bool) {
-        eventually(180, what, || match hosts.ok(2, &["tier", "status"])[0].clone() {
+        eventually(what, || match hosts.ok(2, &["tier", "status"])[0].clone() {
             tier if is_so(&tier) => Ok(()),
             tier => Err(tier.to_string()),
         });

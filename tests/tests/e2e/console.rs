@@ -2,7 +2,7 @@
 
 mod browser;
 
-use browser::{Browser, STEP_SECONDS};
+use browser::Browser;
 use serde_json::json;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ const HOSTILE: &str = r#"<img id=injected src=x>'"; $(id)"#;
 /// Follows the link that `xsan dev` has printed, and returns its token.
 fn log_in(browser: &mut Browser, log: impl Fn() -> String) -> String {
     let link = || log().lines().find_map(|line| Some(line.trim().strip_prefix("console ")?.trim().to_owned()));
-    eventually(STEP_SECONDS, "the link is printed", || link().map(drop).ok_or_else(&log));
+    eventually("the link is printed", || link().map(drop).ok_or_else(&log));
     let link = link().expect("printed");
     browser.open(&link);
     browser.wait_for("h1", "Overview");
@@ -289,7 +289,7 @@ fn an_admin_secures_backs_up_and_restores_a_volume_and_replaces_another_hosts_di
 
     browser.open("/hosts/n2");
     act(browser, "replace-disk", &[("path", &disk)], &format!("{disk} --node n2"));
-    eventually(180, "only the new disk is left", || match &hosts.status(1)["nodes"][1]["devices"] {
+    eventually("only the new disk is left", || match &hosts.status(1)["nodes"][1]["devices"] {
         devices if devices[0]["path"] == disk && devices[1].is_null() => Ok(()),
         devices => Err(devices.to_string()),
     });
@@ -341,7 +341,7 @@ mod soak {
         [3, 2].into_iter().for_each(|node| hosts.kill_as_in_reboot(node));
         hosts.restart(2);
         let is_kept = || hosts.run(1, &["health"]).stdout.contains("HISTORY_UNCONFIRMED");
-        eventually(60, "garbage is kept", || if is_kept() { Ok(()) } else { Err("not yet".into()) });
+        eventually("garbage is kept", || if is_kept() { Ok(()) } else { Err("not yet".into()) });
         browser.open("/");
         browser.wait_for("main", "Confirm history");
         submit(&mut browser, "confirm-history", &[("confirm", "confirm")], "xsan cluster confirm-history");

@@ -41,7 +41,7 @@ impl Load {
     async fn end(self) -> (u64, u64) {
         let mut sums = (0, 0);
         for writer in self.0 {
-            let (done, _) = xsan_tests::within(60, "writers end with their process", writer).await.expect("no panic");
+            let (done, _) = xsan_tests::within("writers end with their process", writer).await.expect("no panic");
             sums = (sums.0 + done.writes, sums.1 + done.flushes);
         }
         sums
@@ -61,7 +61,7 @@ async fn kill_during_recovery(cluster: &mut Cluster, volume: &str, random: &mut 
             let taking = tokio::spawn(async move { xsan_tests::cluster::connect(&dir, &name).await.map(drop) });
             tokio::time::sleep(Duration::from_millis(random.below(100))).await;
             cluster.kill();
-            let _ = xsan_tests::within(20, "a connection ends with its process", taking).await;
+            let _ = xsan_tests::within("a connection ends with its process", taking).await;
             continue;
         }
         cluster.kill();
@@ -104,7 +104,7 @@ async fn flushed_writes_survive_sigkill() {
     }
     println!("{writes} writes and {flushes} flushes acknowledged; slowest start {slowest:?}");
     assert!(is_enough(writes, flushes), "the load was none: {writes} writes, {flushes} flushes");
-    cluster.wait_until_whole(30);
+    cluster.wait_until_whole();
 }
 
 /// As above, with a node lost under load before the process goes: what was acknowledged with fewer journal members counts too.
@@ -132,7 +132,7 @@ async fn acknowledged_writes_survive_sigkill_with_lost_nodes() {
         for node in &lost {
             cluster.ok(&["node", "start", node]);
         }
-        cluster.wait_until_whole(60);
+        cluster.wait_until_whole();
         read_all_back(&mut guest, &ledger, &format!("round {round} with {lost:?} back")).await;
     }
 }

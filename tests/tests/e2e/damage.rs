@@ -99,7 +99,7 @@ async fn debug_commands_show_what_is_left_and_change_nothing() {
     let of = |name: &str| segments.as_array().expect("a list").iter().filter(|s| s[name] != json!([])).count();
     assert!(of("shards") > 0 && of("replicas") > 0, "sealed and open ones: {segments}");
     let log = debug(&["meta"], std::slice::from_ref(&meta));
-    assert!(log.stdout.contains("CreateVolume") && log.stdout.contains("vm1"), "{log:?}");
+    assert!(log.stdout.contains("Create(") && log.stdout.contains("vm1"), "{log:?}");
     assert_eq!(std::fs::read_dir(&index).expect("an index").count(), before);
 
     // Damage everywhere: what can be read is shown, and nothing ends with a panic.
@@ -142,7 +142,7 @@ async fn flipped_bits_in_data_are_repaired() {
         assert_all_there(&mut written, &about).await;
         let found = written.cluster.status()["counters"]["corrupt_found"].as_u64();
         assert!(found.is_some_and(|found| found > 0), "{about}: bits were flipped and none was found");
-        eventually(120, "what reads have met is told, though no scrub is due", || {
+        eventually("what reads have met is told, though no scrub is due", || {
             let told = written.cluster.ok(&["scrub", "report"]);
             let tells = |node: &usize| told[&format!("n{node}")]["damage"] != json!([]);
             if nodes.iter().any(tells) { Ok(()) } else { Err(told.to_string()) }
@@ -261,7 +261,7 @@ fn scrub(cluster: &Cluster) -> Vec<Vec<bool>> {
     cluster.ok(&["scrub", "start"]);
     while !have_ended() {
         let done = of_nodes("done_bytes");
-        eventually(120, "the scrub goes on", || match of_nodes("done_bytes") {
+        eventually("the scrub goes on", || match of_nodes("done_bytes") {
             now if now != done || have_ended() => Ok(()),
             now => Err(format!("{now:?}")),
         });
@@ -275,7 +275,7 @@ async fn damage_that_a_scrub_cannot_mend_counts_against_what_a_pool_survives() {
     let mut random = Random::of_test();
     let mut written = written(&mut random, true).await;
     written.cluster.start();
-    written.cluster.wait_until_whole(60);
+    written.cluster.wait_until_whole();
     let cluster = &written.cluster;
     for node in 1..=3 {
         Damage::flip(&cluster.device(node), written.area..written.area + (512 << 20), FLIPS, &mut random);

@@ -21,7 +21,7 @@ fn device(hosts: &Hosts, at: usize, id: &str) -> Option<Value> {
 }
 
 fn wait_until_missing(hosts: &Hosts, at: usize, id: &str, path: &Path) {
-    eventually(30, "the missing device is told of", || {
+    eventually("the missing device is told of", || {
         let health = hosts.run(at, &["health"]);
         let is_informed =
             ["DEVICE_MISSING", id, &path.to_string_lossy()].iter().all(|words| health.stdout.contains(words));
@@ -45,10 +45,7 @@ async fn a_node_goes_on_without_a_lost_disk_and_takes_it_back_or_another_one() {
     std::fs::rename(&disk, &away).expect("unplugged");
     hosts.restart(2);
     wait_until_missing(&hosts, 1, &lost, &disk);
-    eventually(30, "the node is up without it", || match hosts.state(1, 2) {
-        state if state == "up" => Ok(()),
-        state => Err(state),
-    });
+    hosts.wait_for_state(1, 2, "up");
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 8 << 20).await;
     hosts.ok(2, &["volume", "attach", "vm1"]);
     read_back(&hosts, 2, &ledger, "at the node without a disk").await;
@@ -57,7 +54,7 @@ async fn a_node_goes_on_without_a_lost_disk_and_takes_it_back_or_another_one() {
 
     std::fs::rename(&away, &disk).expect("plugged in again");
     // That it has appeared need nobody say.
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     write_some(hosts.dir(2), "vm1", &ledger, &mut random, 4, 8 << 20).await;
 
     // Another disk in its place is touched by nobody who was not told to.
@@ -68,7 +65,7 @@ async fn a_node_goes_on_without_a_lost_disk_and_takes_it_back_or_another_one() {
     wait_until_missing(&hosts, 1, &lost, &disk);
     std::fs::rename(&away, &disk).expect("plugged in again");
     assert_eq!(hosts.ok(2, &["device", "add", &path])["device"], *lost, "the device that was away");
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     write_some(hosts.dir(2), "vm1", &ledger, &mut random, 4, 4 << 20).await;
 
     // This time for good.
@@ -84,15 +81,15 @@ async fn a_node_goes_on_without_a_lost_disk_and_takes_it_back_or_another_one() {
     assert!(device(&hosts, 1, &lost).is_none(), "the cluster has forgotten it");
     let found = device(&hosts, 1, replaced["device"].as_str().expect("an id")).expect("listed");
     assert!(found["used"].as_u64().is_some_and(|used| used > 0), "its share was rebuilt there: {found}");
-    hosts.wait_until_whole(1, 60);
-    eventually(10, "the node's settings have forgotten it", || {
+    hosts.wait_until_whole(1);
+    eventually("the node's settings have forgotten it", || {
         let settings = std::fs::read_to_string(hosts.dir(2).join("xsan.toml")).expect("settings");
         if settings.contains("other.img") && !settings.contains("device.img") { Ok(()) } else { Err(settings) }
     });
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 4 << 20).await;
     hosts.kill(2);
     hosts.restart(2);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.kill(3);
     read_back(&hosts, 1, &ledger, "from the new disk").await;
 }
@@ -117,11 +114,11 @@ async fn a_new_disk_under_the_old_ones_name_takes_its_share() {
     let new = added["device"].as_str().expect("an id").to_owned();
     assert_ne!(new, lost);
     hosts.ok(3, &["device", "remove", &lost, "--yes"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert!(device(&hosts, 1, &lost).is_none(), "the cluster has forgotten it");
     hosts.kill(3);
     hosts.restart(3);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert_eq!(device(&hosts, 1, &new).map(|device| device["missing"].clone()), Some(Value::Bool(false)));
     hosts.kill(2);
     read_back(&hosts, 1, &ledger, "from the new disk").await;
@@ -155,7 +152,7 @@ async fn an_older_copy_of_a_disk_is_refused_until_it_is_accepted() {
 
     std::fs::rename(&disk, &copy).and_then(|()| std::fs::rename(&newer, &disk)).expect("the disk itself");
     assert_eq!(hosts.ok(3, &["device", "add", &path])["device"], *id);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
 
     // The way out that the refusal names.
     hosts.kill(3);
@@ -163,7 +160,7 @@ async fn an_older_copy_of_a_disk_is_refused_until_it_is_accepted() {
     hosts.restart(3);
     wait_until_missing(&hosts, 1, &id, &disk);
     hosts.ok(3, &["device", "add", &path, "--accept-data-loss"]);
-    eventually(30, "the copy is served", || match device(&hosts, 1, &id) {
+    eventually("the copy is served", || match device(&hosts, 1, &id) {
         Some(device) if device["used"].as_u64() > Some(0) => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -187,7 +184,7 @@ async fn a_raw_block_device_stores_like_a_file() {
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 32 << 20).await;
     hosts.kill(2);
     hosts.restart(2);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let found = device(&hosts, 1, &raw).expect("listed");
     // Only sealed data has to be on this device. How much is sealed by now varies: its share is about 15 MiB.
     assert!(found["used"].as_u64().is_some_and(|used| used > 8 << 20), "it holds its share: {found}");
@@ -234,15 +231,13 @@ async fn other_programs_see_a_disk_as_used_until_it_is_removed() {
     succeed("wipefs", &["--all", &old]);
     assert_eq!(signatures(&old), "");
     hosts.restart(3);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert_eq!(signatures(&old), format!("XSAN{id}"));
 
     std::fs::File::create(&new).and_then(|file| file.set_len(256 << 20)).expect("a blank file");
     hosts.ok(3, &["device", "replace", &id, &new]);
     assert!(signatures(&new).starts_with("XSAN"));
-    eventually(30, "the signature is erased", || {
-        Some(signatures(&old)).filter(|it| !it.is_empty()).map_or(Ok(()), Err)
-    });
+    eventually("the signature is erased", || Some(signatures(&old)).filter(|it| !it.is_empty()).map_or(Ok(()), Err));
     read_back(&hosts, 1, &ledger, "after wipefs").await;
 }
 
@@ -269,7 +264,7 @@ fn an_added_disk_is_recorded_in_the_settings_file_that_the_daemon_read() {
     let mut command = std::process::Command::new(xsan_tests::cluster::program());
     command.args(["node", "run", "--until-stdin-ends", "--config"]).arg(&config).stdin(std::process::Stdio::piped());
     let mut daemon = command.spawn().expect("the daemon starts");
-    eventually(60, "the disk is added", || match hosts.run(1, &["device", "add", disk.to_str().expect("UTF-8")]) {
+    eventually("the disk is added", || match hosts.run(1, &["device", "add", disk.to_str().expect("UTF-8")]) {
         added if added.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });

@@ -19,7 +19,7 @@ async fn cluster(server: usize, random: &mut Random) -> (Hosts, Shared) {
     write_some(hosts.dir(2), "vm1", &ledger, random, 4, 16 << 20).await;
     // The handover seals everything.
     hosts.ok(server, &["volume", "attach", "vm1"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     (hosts, ledger)
 }
 
@@ -56,13 +56,6 @@ fn devices(hosts: &Hosts, node: usize) -> Vec<Value> {
     hosts.ok(1, &["node", "show", &format!("n{node}")])["devices"].as_array().cloned().unwrap_or_default()
 }
 
-fn wait_for_state(hosts: &Hosts, node: usize, wanted: &str) {
-    eventually(30, wanted, || match hosts.state(1, node) {
-        state if state == wanted => Ok(()),
-        state => Err(state),
-    });
-}
-
 /// Restarts a node without its disk, and returns where that is.
 fn unplug(hosts: &mut Hosts, node: usize) -> PathBuf {
     let disk = shelf(hosts, &format!("unplugged{node}.img"));
@@ -94,7 +87,7 @@ impl Installation {
             rename(&hosts.dir(3).join("device.img"), &shelf(hosts, "first.img"));
         }
         std::fs::remove_dir_all(hosts.dir(3)).expect("deleted");
-        wait_for_state(hosts, 3, "down");
+        hosts.wait_for_state(1, 3, "down");
         let place = ["--dir", text(&dir), "--name", &name, "--host", "localhost", "--no-start"];
         let place = place.into_iter().chain(["--listen", &listen, "--address", &listen]).map(Into::into).collect();
         Self { place, token: hosts.ok(1, &["cluster", "token"])["token"].as_str().expect("a token").to_owned() }
@@ -115,7 +108,7 @@ impl Installation {
 
     /// Without consent to a loss: the cluster may first have to check its volumes.
     fn replace(&self, hosts: &mut Hosts, disks: &[&Path]) {
-        eventually(60, "the host is admitted", || match self.join(hosts, &["--replace"], disks) {
+        eventually("the host is admitted", || match self.join(hosts, &["--replace"], disks) {
             joined if joined.code == 0 => Ok(()),
             refused => Err(refused.stderr),
         });
@@ -133,7 +126,7 @@ fn a_new_disk_that_misses_the_first_start_of_its_host_is_registered_when_it_appe
     hosts.restart(4);
     hosts.wait_for_problem(1, "DEVICE_MISSING", &["new.img"]);
     rename(&shelf(&hosts, "absent.img"), &disk);
-    eventually(60, "the device is registered", || match devices(&hosts, 4).len() {
+    eventually("the device is registered", || match devices(&hosts, 4).len() {
         1 => Ok(()),
         count => Err(format!("{count} devices")),
     });
@@ -150,7 +143,7 @@ async fn a_reinstalled_host_keeps_its_disks_and_copies_only_what_it_missed() {
     assert_refused(&host.run(&hosts, &["cluster", "init"], &[&first]), "xsan cluster recover");
     assert_refused(&host.join(&hosts, &["--replace"], &[]), "--device-size");
     host.replace(&mut hosts, &[&first]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let after = devices(&hosts, 3).remove(0);
     let (held, written) =
         (before["used"].as_u64().expect("bytes"), after["io"]["write_bytes"].as_u64().expect("bytes"));
@@ -162,7 +155,7 @@ async fn a_reinstalled_host_keeps_its_disks_and_copies_only_what_it_missed() {
     let host = Installation::after_loss_of_n3(&mut hosts, 3);
     let third = blank(&hosts, "third.img");
     host.replace(&mut hosts, &[&third, &first]);
-    hosts.wait_until_whole(1, 90);
+    hosts.wait_until_whole(1);
     hosts.kill(2);
     read_back(&hosts, 1, &ledger, "from the reinstalled host").await;
 }
@@ -177,13 +170,13 @@ async fn a_moved_disk_is_adopted_and_failure_domains_are_restored() {
     // The copy moves, so that its former node still has a disk to be refused.
     hosts.kill(3);
     copy(&hosts.dir(3).join("device.img"), &moved);
-    wait_for_state(&hosts, 3, "down");
+    hosts.wait_for_state(1, 3, "down");
     assert_eq!(hosts.ok(1, &["device", "add", text(&moved)])["device"], id);
     hosts.restart(3);
-    wait_for_state(&hosts, 3, "up");
+    hosts.wait_for_state(1, 3, "up");
     hosts.wait_for_problem(1, "FAILURE_DOMAIN_SHARED", &[]);
     assert_ne!(hosts.status(1)["pools"][0]["survives"], 1, "n1 has two shards of every segment");
-    eventually(30, "n3 has closed its disk", || {
+    eventually("n3 has closed its disk", || {
         match hosts.run(3, &["device", "add", text(&hosts.dir(3).join("device.img"))]) {
             refused if refused.stderr.contains("of node n1") => Ok(()),
             other => Err(format!("{other:?}")),
@@ -191,7 +184,7 @@ async fn a_moved_disk_is_adopted_and_failure_domains_are_restored() {
     });
 
     hosts.ok(3, &["device", "add", text(&blank(&hosts, "new.img"))]);
-    eventually(90, "the pool survives a host again", || match hosts.status(1) {
+    eventually("the pool survives a host again", || match hosts.status(1) {
         status if status["pools"][0]["survives"] == 1 && !status.to_string().contains("FAILURE_DOMAIN_SHARED") => {
             Ok(())
         }
@@ -210,9 +203,9 @@ async fn a_new_host_brings_the_disk_of_a_lost_one() {
     let joined = host.join(&hosts, &[], &[&shelf(&hosts, "first.img")]);
     assert_eq!(joined.code, 0, "{joined:?}");
     hosts.restart(4);
-    wait_for_state(&hosts, 4, "up");
+    hosts.wait_for_state(1, 4, "up");
     hosts.ok(1, &["node", "remove", "n3", "--yes"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert_eq!(devices(&hosts, 4)[0]["id"], id);
     unplug(&mut hosts, 2);
     read_back(&hosts, 1, &ledger, "from the disk in the new host").await;
@@ -231,7 +224,7 @@ async fn a_blank_disk_does_not_replace_a_needed_one_and_the_old_disk_is_not_mist
 
     hosts.ok(2, &["device", "add", text(&unplugged)]);
     host.replace(&mut hosts, &[&new]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert_refused(&hosts.run(3, &["device", "add", text(&old)]), "do not wipe the disk");
     hosts.kill(3);
     let aside = shelf(&hosts, "aside.img");
@@ -241,7 +234,7 @@ async fn a_blank_disk_does_not_replace_a_needed_one_and_the_old_disk_is_not_mist
     hosts.wait_for_problem(1, "DEVICE_MISSING", &["an older copy"]);
 
     hosts.ok(3, &["device", "add", text(&aside)]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.kill(2);
     read_back(&hosts, 1, &ledger, "from the new disk").await;
 }
@@ -255,7 +248,7 @@ async fn a_disk_that_was_replaced_with_consent_gives_its_data_back_when_it_turns
     let joined = host.join(&hosts, &["--replace", "--accept-data-loss"], &[&new]);
     assert_eq!(joined.code, 0, "{joined:?}");
     hosts.restart(3);
-    wait_for_state(&hosts, 3, "up");
+    hosts.wait_for_state(1, 3, "up");
 
     hosts.kill(3);
     rename(&new, &shelf(&hosts, "aside.img"));
@@ -288,7 +281,7 @@ async fn a_disk_restored_with_its_index_is_refused_and_accepting_it_marks_volume
     hosts.signal(3, "CONT");
     write_some(hosts.dir(3), "vm1", &ledger, &mut random, 1, 256 << 10).await;
     guest.flush().await.expect("a flush");
-    eventually(60, "the metadata has a newer stamp", || {
+    eventually("the metadata has a newer stamp", || {
         let log = hosts.ok(1, &["debug", "meta", text(&hosts.dir(1).join("meta"))]).to_string();
         let stamp = stamp_of(&disk);
         if stamp > stamp_of(&disk_image) && log.contains(&format!("{id}: {stamp}")) {
@@ -321,7 +314,7 @@ async fn a_disk_restored_with_its_index_is_refused_and_accepting_it_marks_volume
     hosts.wait_for_problem(1, "VOLUME_SUSPECT", &["vm1"]);
     hosts.ok(1, &["volume", "attach", "vm1"]);
     hosts.ok(1, &["volume", "clear-suspect", "vm1"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.kill(2);
     read_back(&hosts, 1, &ledger, "with the copy, brought up to date").await;
 }
@@ -334,7 +327,7 @@ async fn a_host_image_from_just_before_a_crash_reverts_no_flushed_write() {
     guest.write(0, &[1; 4096], 0).await.expect("a write");
     guest.flush().await.expect("a flush");
     let mut peer = 0;
-    eventually(60, "one other host has a journal member", || {
+    eventually("one other host has a journal member", || {
         let nodes = hosts.ok(1, &["node", "list"]);
         let peers: Vec<usize> = (1..=2).filter(|node| nodes[node - 1]["members"] == 1).collect();
         peer = *peers.first().unwrap_or(&0);
@@ -373,12 +366,12 @@ async fn a_disk_restored_with_its_whole_host_is_refused_also_after_a_reinstall()
     copy(&dir, &image);
     hosts.restart(3);
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 1, 1 << 20).await;
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.signal(3, "TERM");
     hosts.reap(3);
     std::fs::remove_dir_all(&dir).expect("deleted");
     rename(&image, &dir);
-    eventually(90, "the restored host refuses its disk", || {
+    eventually("the restored host refuses its disk", || {
         // Its replica of the metadata is older too, and the daemon may end to have it replaced.
         if !hosts.runs(3) {
             hosts.restart(3);
@@ -393,7 +386,7 @@ async fn a_disk_restored_with_its_whole_host_is_refused_also_after_a_reinstall()
     hosts.restart(3);
     hosts.wait_for_problem(1, "DEVICE_MISSING", &["an older copy"]);
     hosts.ok(3, &["device", "add", text(&disk), "--accept-data-loss"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.kill(2);
     read_back(&hosts, 1, &ledger, "with the copy, brought up to date").await;
 }
@@ -403,10 +396,10 @@ async fn a_disk_restored_with_its_whole_host_is_refused_also_after_a_reinstall()
 fn changes_of_the_metadata_alone_do_not_advance_stamps() {
     let hosts = Hosts::with_devices_of(1, "256MiB");
     let disk = hosts.dir(1).join("device.img");
-    eventually(30, "the first stamp", || if stamp_of(&disk) > 0 { Ok(()) } else { Err("none".into()) });
+    eventually("the first stamp", || if stamp_of(&disk) > 0 { Ok(()) } else { Err("none".into()) });
     hosts.ok(1, &["cluster", "token"]);
     let began = std::time::Instant::now();
-    eventually(60, "the interval between two stamps has passed", || {
+    eventually("the interval between two stamps has passed", || {
         assert_eq!(stamp_of(&disk), 1);
         if began.elapsed().as_secs() >= 12 { Ok(()) } else { Err("not yet".into()) }
     });

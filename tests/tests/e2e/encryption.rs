@@ -10,7 +10,6 @@ use xsan_tests::load::{Writer, read_all_back, write_some};
 use xsan_tests::{Cluster, Hosts, Ledger, Random, eventually, within};
 
 const MIB: usize = 1 << 20;
-const SECONDS: u64 = 120;
 const SECRET: &str = "the combination of the safe is 4-8-15-16-23-42. ";
 const PUBLIC: &str = "the shop is open from nine until five o'clock. ";
 
@@ -54,9 +53,7 @@ async fn check(cluster: &Cluster, contents: &[(String, Vec<u8>)]) {
 }
 
 fn wait_for(what: &str, get: impl Fn() -> Value, holds: impl Fn(&Value) -> bool) {
-    eventually(SECONDS, what, || {
-        Some(get()).filter(|found| !holds(found)).map_or(Ok(()), |found| Err(found.to_string()))
-    });
+    eventually(what, || Some(get()).filter(|found| !holds(found)).map_or(Ok(()), |found| Err(found.to_string())));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,7 +95,7 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
         cluster.ok(&["snapshot", "delete", &format!("{name}@degraded"), "--yes"]);
     }
     cluster.ok(&["node", "start", "n3"]);
-    cluster.wait_until_whole(SECONDS);
+    cluster.wait_until_whole();
 
     check(&cluster, &contents).await;
     let purge = ["volume", "delete", "secret", "--now", "--with-snapshots", "--force", "--yes"];
@@ -271,7 +268,7 @@ async fn volumes_are_encrypted_online_repaired_without_the_key_and_survive_its_r
         |left| left.as_u64() < Some(47 * MIB as u64),
     );
     hosts.ok(1, &encrypt);
-    within(SECONDS, "the guest", load).await.expect("no wrong read").1.expect("no request fails");
+    within("the guest", load).await.expect("no wrong read").1.expect("no request fails");
     let encryption = |name: &str| hosts.ok(3, &["volume", "stat", name])["encryption"].clone();
     wait_for("the busy volume is converted", || encryption("busy"), |found| found["state"] == "encrypted");
     wait_for(
@@ -345,11 +342,11 @@ async fn volumes_are_encrypted_online_repaired_without_the_key_and_survive_its_r
     give_keys(&hosts, &keys);
     hosts.stop();
     (1..=3).for_each(|node| hosts.restart(node));
-    hosts.wait_until_whole(1, SECONDS);
+    hosts.wait_until_whole(1);
     // The shards that were repaired without the key are needed now.
     hosts.kill(1);
     for (name, ledger) in &ledgers {
-        let mut guest = within(SECONDS, "the volume opens", hosts.connect(3, name)).await.expect("opened");
+        let mut guest = within("the volume opens", hosts.connect(3, name)).await.expect("opened");
         read_all_back(&mut guest, ledger, "without the old key").await;
     }
 }

@@ -27,7 +27,7 @@ fn words(line: &str) -> Vec<&str> {
 /// Waits until health reports a fenced client of a volume. Returns the arguments of the command that it advises.
 fn advised_unfence(volume: &str, status: impl Fn() -> Value) -> String {
     let mut advice = String::new();
-    eventually(90, "health reports the fenced client", || {
+    eventually("health reports the fenced client", || {
         let problems = status()["problems"].take();
         let is_meant = |it: &&Value| it["code"] == "CLIENT_FENCED" && it["subject"] == volume;
         advice = problems.as_array().into_iter().flatten().find(is_meant).ok_or(problems.to_string())?.to_string();
@@ -84,13 +84,13 @@ async fn the_waiting_write_of_a_guest_that_was_restarted_elsewhere_is_never_appl
     assert!(old.write(1));
     hosts.signal(1, "STOP");
     old.begin_write(2);
-    eventually(60, "n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
+    eventually("n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
     let mut new = Qemu::at(&hosts, 2, "vm1");
     assert!(new.write(3));
     new.quit();
     hosts.signal(1, "CONT");
     assert!(!old.has_succeeded());
-    eventually(60, "health explains it", || {
+    eventually("health explains it", || {
         let health = hosts.run(2, &["health"]).stdout;
         if health.contains("gets I/O errors") { Ok(()) } else { Err(health) }
     });
@@ -108,7 +108,7 @@ async fn a_guest_that_was_restarted_elsewhere_also_loses_the_disks_that_its_succ
     assert!(old.write(1));
     hosts.signal(1, "STOP");
     old.begin_write(2);
-    eventually(60, "n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
+    eventually("n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
     let unwritten = hosts.connect(2, "vm1").await.expect("a failover");
     let mut written = hosts.connect(2, "vm2").await.expect("a failover");
     written.write(0, &[3; 4096], 0).await.expect("a write");
@@ -139,7 +139,7 @@ async fn a_process_is_fenced_by_a_release_while_its_node_is_silent_but_not_after
     assert!(old.write(4));
     hosts.signal(1, "STOP");
     old.begin_write(5);
-    eventually(60, "n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
+    eventually("n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
     hosts.ok(2, &["volume", "release", "vm1"]);
     assert_eq!(first_byte(&hosts, 2).await, 4);
     hosts.signal(1, "CONT");
@@ -169,11 +169,9 @@ async fn a_client_that_hangs_up_while_its_volume_is_opened_does_not_stop_a_delet
     hosts.signal(1, "CONT");
     // It waits for the earlier open.
     first_byte(&hosts, 2).await;
-    eventually(30, "the reader has left", || {
-        match hosts.run(3, &["volume", "stat", "vm1", "--output", "json"]).stdout {
-            stat if serde_json::from_str::<serde_json::Value>(&stat).is_ok_and(|it| it["clients"] == 0) => Ok(()),
-            stat => Err(stat),
-        }
+    eventually("the reader has left", || match hosts.run(3, &["volume", "stat", "vm1", "--output", "json"]).stdout {
+        stat if serde_json::from_str::<serde_json::Value>(&stat).is_ok_and(|it| it["clients"] == 0) => Ok(()),
+        stat => Err(stat),
     });
     client.delete_volume("vm1", &DeleteVolume::default()).await.expect("nobody has used it");
 }

@@ -41,7 +41,7 @@ async fn synced_files_of_ext4_xfs_and_btrfs_survive_when_all_hosts_are_killed_or
         let nothing_is_left = random.chance(50);
         (1..=4).for_each(|node| hosts.machine(node).lose_all(nothing_is_left));
         let writing: Vec<_> = guests.into_iter().map(|guest| guest.keep_writing(&socket(&hosts, node))).collect();
-        eventually(60, "files are synced", || match writing.iter().map(|guest| guest.synced()).min() {
+        eventually("files are synced", || match writing.iter().map(|guest| guest.synced()).min() {
             Some(SYNCED..) => Ok(()),
             least => Err(format!("{least:?}")),
         });
@@ -53,7 +53,7 @@ async fn synced_files_of_ext4_xfs_and_btrfs_survive_when_all_hosts_are_killed_or
             }
             hosts.restart(node);
         }
-        hosts.wait_until_whole(1, 60);
+        hosts.wait_until_whole(1);
         for guest in &mut guests {
             let files = guest.check(&socket(&hosts, 1 + node % 4));
             println!(

@@ -10,7 +10,7 @@ const PIECE: u64 = 4 << 20;
 async fn fill(guest: &mut Guest, byte: u8, end: u64) -> u64 {
     let piece = vec![byte; PIECE as usize];
     let mut written = 0;
-    while written < end && within(60, "a write is answered", guest.write(written, &piece, 0)).await.is_ok() {
+    while written < end && within("a write is answered", guest.write(written, &piece, 0)).await.is_ok() {
         written += PIECE;
     }
     written
@@ -43,8 +43,8 @@ async fn a_full_pool_opens_and_reads_after_every_kind_of_end() {
             cluster.kill()
         }
         cluster.start();
-        let mut guest = within(30, "a full volume opens", cluster.guest("vm1")).await;
-        let mut other = within(30, "and the other one", cluster.guest("vm2")).await;
+        let mut guest = within("a full volume opens", cluster.guest("vm1")).await;
+        let mut other = within("and the other one", cluster.guest("vm2")).await;
         for at in [0, written / 2, written - 4096] {
             assert_eq!(guest.read(at, 4096).await.expect("a read"), vec![7; 4096], "round {round}, at {at}");
         }
@@ -66,7 +66,7 @@ async fn what_is_overwritten_or_trimmed_makes_room_again() {
     assert_eq!(guest.read(live - 4096, 4096).await.expect("a read"), vec![7; 4096]);
     fill(&mut guest, 8, 1 << 30).await;
     guest.command(command::TRIM, 0, 1 << 30, 0).await.expect("a trim is never refused");
-    eventually(15, "the room of what was trimmed is free, though nobody writes", || {
+    eventually("the room of what was trimmed is free, though nobody writes", || {
         let used = cluster.used_bytes();
         if used < 50 << 20 { Ok(()) } else { Err(format!("{used} bytes in use")) }
     });
@@ -90,7 +90,7 @@ mod soak {
         for round in 0..bytes.len() * 5 {
             let (at, byte) = (random.below(bytes.len() as u64), 1 + (round % 250) as u8);
             let data = vec![byte; piece as usize];
-            let written = within(60, "a write is answered", guest.write(at * piece, &data, 0)).await;
+            let written = within("a write is answered", guest.write(at * piece, &data, 0)).await;
             written.unwrap_or_else(|error| panic!("after {round} pieces: {error}"));
             bytes[at as usize] = byte;
         }

@@ -21,7 +21,7 @@ async fn write(guest: &mut Guest, mibs: std::ops::Range<u64>) {
 async fn unreadable(guest: &mut Guest, mibs: u64) -> usize {
     let mut failed = 0;
     for mib in 0..mibs {
-        match within(90, "a read ends", guest.read(mib * MIB, MIB)).await {
+        match within("a read ends", guest.read(mib * MIB, MIB)).await {
             Ok(bytes) => assert!(bytes == content(mib), "MiB {mib} is wrong"),
             Err(_) => failed += 1,
         }
@@ -35,7 +35,7 @@ fn problem<'a>(status: &'a Value, code: &str) -> Option<&'a Value> {
 
 fn status_when(hosts: &Hosts, what: &str, test: impl Fn(&Value) -> bool) -> Value {
     let mut status = Value::Null;
-    eventually(180, what, || {
+    eventually(what, || {
         status = serde_json::from_str(&hosts.run(1, &["status"]).stdout).unwrap_or_default();
         if test(&status) { Ok(()) } else { Err(format!("{} {}", status["problems"], status["jobs"])) }
     });
@@ -60,8 +60,8 @@ async fn after_a_power_cut_a_volume_opens_without_a_dead_host_and_that_host_is_r
         hosts.restart(node);
     }
 
-    let mut reader = within(120, "a reader connects", hosts.connect(1, "vm1#read-only")).await.expect("served");
-    within(120, "the volume opens", reader.read(0, 4096)).await.expect("a read");
+    let mut reader = within("a reader connects", hosts.connect(1, "vm1#read-only")).await.expect("served");
+    within("the volume opens", reader.read(0, 4096)).await.expect("a read");
     drop(reader);
     // This process was the guest on n3, which may have kept running.
     assert_eq!(
@@ -84,11 +84,11 @@ async fn after_a_power_cut_a_volume_opens_without_a_dead_host_and_that_host_is_r
     assert_eq!(status["health"], "degraded", "{status}");
     hosts.ok(1, &["pool", "create", "small", "--replicas", "2"]);
     hosts.ok(1, &["volume", "set", "vm1", "--pool", "small"]);
-    eventually(120, "the old pool is deleted", || match hosts.run(1, &["pool", "delete", &pool, "--yes"]) {
+    eventually("the old pool is deleted", || match hosts.run(1, &["pool", "delete", &pool, "--yes"]) {
         deleted if deleted.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });
-    hosts.wait_until_whole(1, 120);
+    hosts.wait_until_whole(1);
     assert_eq!(unreadable(&mut guest, 8).await, 0);
 }
 
@@ -122,7 +122,7 @@ mod soak {
         let mut holes = Vec::new();
         let status = status_when(&hosts, "the rebuild has begun", |status| status["moves"][0].is_object());
         assert!(problem(&status, "VOLUME_UNAVAILABLE").is_some(), "{status}");
-        eventually(120, "the repair stands still", || {
+        eventually("the repair stands still", || {
             let status: Value = serde_json::from_str(&hosts.run(1, &["status"]).stdout).unwrap_or_default();
             assert!(problem(&status, "VOLUME_LOST").is_none(), "offline data is not lost: {status}");
             let engine = &status["volumes"][0]["engine"];
@@ -144,6 +144,6 @@ mod soak {
             problem(status, "VOLUME_LOST").is_some() && status["moves"][0].is_null()
         });
         write(&mut guest, 0..MIBS).await;
-        hosts.wait_until_whole(1, 180);
+        hosts.wait_until_whole(1);
     }
 }

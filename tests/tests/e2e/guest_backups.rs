@@ -101,7 +101,7 @@ impl Guest {
     }
 
     fn wait_for_log(&self, expected: &str) {
-        eventually(30, expected, || if self.read("log").contains(expected) { Ok(()) } else { Err(self.read("log")) });
+        eventually(expected, || if self.read("log").contains(expected) { Ok(()) } else { Err(self.read("log")) });
     }
 }
 
@@ -158,7 +158,7 @@ async fn a_schedule_freezes_its_guest_and_stores_its_definition() {
     let run = || guest.cluster.run(&["backup", "schedule", "run", "web", "--wait"]);
     let set = guest.ok("backup schedule set web --guest web1 --to repository --every 1d --keep 1");
     assert_eq!(set["schedule"]["volumes"], json!(["sys", "data"]));
-    eventually(60, "a backup", || if show()["last_success"].is_null() { Err(show().to_string()) } else { Ok(()) });
+    eventually("a backup", || if show()["last_success"].is_null() { Err(show().to_string()) } else { Ok(()) });
     assert_eq!(guest.read("log"), "freeze 0\nthaw 2\n");
     assert_eq!(guest.ok("backup list repository --guests")[0]["consistency"], "frozen");
     assert_eq!(guest.ok("backup definition web1 --from repository")["xml"], guest.read("domain.xml"));
@@ -178,7 +178,7 @@ async fn a_schedule_freezes_its_guest_and_stores_its_definition() {
     let _client = guest.cluster.guest("sys").await;
     std::fs::write(guest.dir.join("state"), "shut off (unknown)").expect("a file");
     guest.ok("backup schedule set web --freeze if-possible");
-    eventually(60, "a guest that runs elsewhere is reported", || match run() {
+    eventually("a guest that runs elsewhere is reported", || match run() {
         done if done.stderr.contains("backed up, but guest web1 was neither frozen nor stored") => Ok(()),
         done => Err(format!("{done:?}")),
     });
@@ -223,14 +223,14 @@ fn a_guest_is_thawed_after_its_daemon_was_killed_together_with_the_holder() {
     let mut stop_post = Command::new(program());
     stop_post.args(["virt", "thaw-abandoned"]).arg(guest.cluster.home());
     stop_post.env("PATH", format!("{}:{}", dir.display(), std::env::var("PATH").unwrap_or_default()));
-    eventually(30, "the unit's command fails to thaw the guest", || match outcome(&mut stop_post) {
+    eventually("the unit's command fails to thaw the guest", || match outcome(&mut stop_post) {
         failed if failed.stderr.contains("frozen: web1") => Ok(()),
         other => Err(format!("{other:?}")),
     });
 
     guest.cluster.start();
     let reports = |is_frozen: bool| {
-        eventually(60, &format!("health reports a frozen guest: {is_frozen}"), || {
+        eventually(&format!("health reports a frozen guest: {is_frozen}"), || {
             let health = guest.cluster.run(&["health"]).stdout;
             let is_reported = health.contains("GUEST_FROZEN") && health.contains("`virsh domfsthaw web1`");
             let is_settled = guest.freeze_records() <= usize::from(is_frozen);
@@ -285,7 +285,7 @@ esac
     }
 
     fn wait_for_log(hosts: &Hosts, node: usize, expected: &str) {
-        eventually(120, expected, || match read(hosts, node, "log") {
+        eventually(expected, || match read(hosts, node, "log") {
             log if log.starts_with(expected) => Ok(()),
             log => Err(log),
         });
@@ -302,7 +302,7 @@ esac
                 .expect("set");
             restart(&mut hosts, node);
         }
-        hosts.wait_until_whole(1, 120);
+        hosts.wait_until_whole(1);
         for volume in ["sys", "data"] {
             hosts.ok(1, &["volume", "create", volume, "--size", "8MiB"]);
         }
@@ -346,7 +346,7 @@ esac
         write(&hosts, 2, "state", "running (migrated)");
         std::fs::remove_file(folder(&hosts, 3).join("hold")).expect("a file");
         let reports = |hosts: &Hosts, text: &str| {
-            eventually(120, text, || match hosts.run(1, &["health"]).stdout {
+            eventually(text, || match hosts.run(1, &["health"]).stdout {
                 health if health.contains(text) => Ok(()),
                 health => Err(health),
             });
@@ -365,10 +365,7 @@ esac
         restart(&mut hosts, 2);
         wait_for_log(&hosts, 2, "freeze\nthaw\n");
         reports(&hosts, "the volumes were backed up, but the daemon or the hypervisor did not respond");
-        eventually(120, "n2 is up", || match hosts.state(1, 2) {
-            state if state == "up" => Ok(()),
-            state => Err(state),
-        });
+        hosts.wait_for_state(1, 2, "up");
         backs_up(&hosts, "frozen", 2);
     }
 }

@@ -18,7 +18,7 @@ async fn a_repair_that_is_not_running_says_what_it_waits_for() {
     // The clean shutdown seals the data without n2, and leaves the volume idle.
     cluster.stop();
     cluster.start();
-    eventually(60, "repair waits for n2", || {
+    eventually("repair waits for n2", || {
         let status = cluster.status();
         let is_reported = degraded(&status).is_some_and(|text| text.contains("shards are unavailable on n2"));
         if is_reported && status["volumes"][0]["repair_waits"] == "offline" { Ok(()) } else { Err(status.to_string()) }
@@ -26,7 +26,7 @@ async fn a_repair_that_is_not_running_says_what_it_waits_for() {
 
     // The device is back, but no repair runs until the leader opens the volume some seconds later.
     cluster.ok(&["node", "start", "n2"]);
-    eventually(120, "the volume is repaired", || {
+    eventually("the volume is repaired", || {
         let status = cluster.status();
         let volume = &status["volumes"][0];
         if let Some(text) = degraded(&status) {

@@ -9,7 +9,7 @@ const VOLUME_BYTES: u64 = 64 << 20;
 
 /// Waits until all of the volume is in this pool.
 fn wait_until_moved(cluster: &Cluster, pool: &str) {
-    eventually(120, "all of the volume is in its pool", || {
+    eventually("all of the volume is in its pool", || {
         let volume = cluster.ok(&["volume", "stat", "vm1"]);
         let is_there = volume["pool"] == pool && volume["pool_move"].is_null();
         if is_there { Ok(()) } else { Err(format!("in {}: {}", volume["pool"], volume["pool_move"])) }
@@ -30,7 +30,7 @@ async fn a_volume_becomes_as_its_policy_says() {
         let told = cluster.run(&["compliance"]).json()[0].clone();
         if told["state"] == "compliant" && told["pool"] == "replica-3" { Ok(()) } else { Err(told.to_string()) }
     };
-    eventually(120, "the volume is as its policy says", is_compliant);
+    eventually("the volume is as its policy says", is_compliant);
     assert_eq!(cluster.ok(&["volume", "stat", "vm1"])["ack"], "persisted");
     for refused in [["--pool", "default"], ["--ack", "replicated"]] {
         let refused = cluster.run(&[&["volume", "set", "vm1"][..], &refused].concat());
@@ -53,7 +53,7 @@ async fn a_volume_that_nobody_uses_moves_as_well() {
     write_some(cluster.dir(), "vm1", &ledger, &mut random, 3, 32 << 20).await;
     cluster.ok(&["snapshot", "create", "vm1", "--name", "before"]);
     cluster.ok(&["volume", "set", "vm1", "--pool", "copies"]);
-    eventually(120, "only the snapshot needs the old pool", || {
+    eventually("only the snapshot needs the old pool", || {
         let told = cluster.ok(&["volume", "stat", "vm1"])["pool_move"].clone();
         if told["waits_for"].is_null() { Err(told.to_string()) } else { Ok(()) }
     });
@@ -91,10 +91,10 @@ mod soak {
             if round == 1 {
                 tokio::time::sleep(std::time::Duration::from_millis(random.between(50, 2000))).await;
                 cluster.kill();
-                let _ = xsan_tests::within(60, "the writer ends with its process", load).await;
+                let _ = xsan_tests::within("the writer ends with its process", load).await;
                 cluster.start();
             } else {
-                let (_, result) = xsan_tests::within(120, "the writer", load).await.expect("no panic");
+                let (_, result) = xsan_tests::within("the writer", load).await.expect("no panic");
                 result.expect("no request fails");
             }
             let mut guest = cluster.guest("vm1").await;
@@ -106,7 +106,7 @@ mod soak {
         cluster.ok(&["pool", "delete", "copies"]);
         let mut guest = cluster.guest("vm1").await;
         read_all_back(&mut guest, &ledger, "without its old pool").await;
-        cluster.wait_until_whole(60);
+        cluster.wait_until_whole();
     }
 }
 

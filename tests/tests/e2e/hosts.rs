@@ -23,7 +23,7 @@ async fn guest(hosts: &Hosts, node: usize) -> xsan_tests::Guest {
             }
         }
     };
-    within(30, "the volume is served", connected).await
+    within("the volume is served", connected).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -53,7 +53,7 @@ async fn a_volume_outlives_the_host_that_serves_it() {
     write_some(hosts.dir(4), "vm1", &ledger, &mut random, 3, 16 << 20).await;
 
     hosts.restart(2);
-    hosts.wait_until_whole(2, 60);
+    hosts.wait_until_whole(2);
     assert_eq!(hosts.run(1, &["health"]).code, 0);
     let mut back = guest(&hosts, 2).await;
     read_all_back(&mut back, &ledger, "at n2, which is back").await;
@@ -99,7 +99,7 @@ async fn a_volume_that_nobody_uses_where_it_was_moved_goes_back_to_its_guest() {
             }
         }
     };
-    within(30, "it is let in again", back).await.write(0, &[7; 4096], 0).await.expect("it may write");
+    within("it is let in again", back).await.write(0, &[7; 4096], 0).await.expect("it may write");
 }
 
 /// Found by measuring hand-overs: the first node that was asked took the volume by force, from the one that was handing it over.
@@ -130,7 +130,7 @@ async fn clients_that_ask_all_nodes_do_not_spoil_a_hand_over() {
             }
         });
         tokio::task::block_in_place(|| hosts.ok(there, &["volume", "attach", "vm1"]));
-        assert_eq!(within(20, "the client is let in again", asking).await.expect("no panic"), there);
+        assert_eq!(within("the client is let in again", asking).await.expect("no panic"), there);
         assert_eq!(generation(), before + 1, "handed over to n{there} once, and taken by nobody else");
         here = there;
     }
@@ -147,10 +147,7 @@ async fn a_frozen_host_that_goes_on_is_nobodys_owner_any_more() {
     let mut frozen = guest(&hosts, 2).await;
 
     hosts.signal(2, "STOP");
-    eventually(10, "n2 is down", || match hosts.state(1, 2) {
-        state if state == "down" => Ok(()),
-        state => Err(state),
-    });
+    hosts.wait_for_state(1, 2, "down");
     let mut successor = guest(&hosts, 3).await;
     successor.write(VOLUME_BYTES, &[9; 4096], 0).await.expect("the successor serves");
     hosts.signal(2, "CONT");
@@ -162,7 +159,7 @@ async fn a_frozen_host_that_goes_on_is_nobodys_owner_any_more() {
     let read = successor.read(VOLUME_BYTES, 4096).await.expect("a read");
     assert!(read.iter().all(|byte| *byte == 9));
     read_all_back(&mut successor, &ledger, "at n3").await;
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -179,7 +176,7 @@ async fn without_a_majority_io_waits_and_status_says_why() {
         let done = guest.write(VOLUME_BYTES, &[5; 4096], 0).await;
         (guest, done)
     });
-    eventually(10, "the cluster says what it waits for", || {
+    eventually("the cluster says what it waits for", || {
         let health = hosts.run(1, &["health"]);
         let told = health.code == 3 && health.stdout.contains("METADATA_SILENT");
         if told { Ok(()) } else { Err(format!("{health:?}")) }
@@ -188,10 +185,10 @@ async fn without_a_majority_io_waits_and_status_says_why() {
     assert!(!waiting.is_finished(), "one of three is too few to acknowledge");
     hosts.restart(2);
     hosts.restart(3);
-    let (mut guest, done) = within(60, "the write goes on", waiting).await.expect("the writer");
+    let (mut guest, done) = within("the write goes on", waiting).await.expect("the writer");
     done.expect("the write goes on by itself");
     read_all_back(&mut guest, &ledger, "after two of three were away").await;
-    hosts.wait_until_whole(3, 60);
+    hosts.wait_until_whole(3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -219,18 +216,15 @@ async fn a_wiped_host_takes_its_old_place_and_gets_its_shards_back() {
     assert!(early.code != 0 && early.stderr.contains("not down"), "its old process still runs: {early:?}");
     hosts.kill(3);
     std::fs::remove_dir_all(&dir).expect("wiped");
-    eventually(10, "n3 is down", || match hosts.state(1, 3) {
-        state if state == "down" => Ok(()),
-        state => Err(state),
-    });
+    hosts.wait_for_state(1, 3, "down");
     // Not before the cluster has checked that the volume does without the host.
-    eventually(60, "it is let in", || match join(&hosts, &path, &listen, &listen) {
+    eventually("it is let in", || match join(&hosts, &path, &listen, &listen) {
         joined if joined.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });
     hosts.restart(3);
-    hosts.wait_until_whole(1, 60);
-    eventually(60, "its shards are back", || match shards(&hosts) {
+    hosts.wait_until_whole(1);
+    eventually("its shards are back", || match shards(&hosts) {
         now if now >= before && now > 0 => Ok(()),
         now => Err(format!("{now} of {before}")),
     });
@@ -260,13 +254,13 @@ async fn the_disks_of_a_replacing_host_take_over_by_size_and_one_that_is_too_sma
     let mut join = vec!["node", "join", &token, "--peer", &peer, "--dir", &path, "--name", "n3", "--host", "localhost"];
     join.extend(["--listen", &listen, "--address", &listen, "--replace", "--no-start"]);
     join.extend(disks.iter().flat_map(|disk| ["--device", disk]));
-    eventually(30, "it is let in", || match hosts.run(1, &join) {
+    eventually("it is let in", || match hosts.run(1, &join) {
         joined if joined.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });
     hosts.restart(3);
 
-    eventually(30, "the small disk is told of", || match hosts.run(1, &["health"]).stdout {
+    eventually("the small disk is told of", || match hosts.run(1, &["health"]).stdout {
         told if told.matches("DEVICE_SMALL").count() == 1 => Ok(()),
         told => Err(told),
     });

@@ -33,7 +33,7 @@ fn volumes(hosts: &Hosts, at: usize) -> Vec<Value> {
 /// Until every volume is known to have all its redundancy.
 fn wait_until_known_whole(hosts: &Hosts, at: usize) {
     let mut was_wrong = false;
-    eventually(90, "all volumes are known to be whole", || {
+    eventually("all volumes are known to be whole", || {
         let lacking = |volumes: &[Value]| -> BTreeSet<(String, String)> {
             let lacking = volumes.iter().filter(|one| one["redundancy"] != "whole");
             lacking.map(|one| (one["name"].to_string(), one["redundancy"].to_string())).collect()
@@ -73,11 +73,11 @@ async fn idle_volumes_get_what_a_host_missed_and_nothing_moves_when_all_is_whole
         |hosts: &Hosts| volumes(hosts, 1).iter().map(|volume| volume["generation"].clone()).collect::<Vec<_>>();
     let before = generations(&hosts);
     restart_in_order(&mut hosts, 3);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert_eq!(generations(&hosts), before);
 
     // All of them die, and remember.
-    eventually(90, "what is known is written down", || {
+    eventually("what is known is written down", || {
         // Whoever leads has it: on a busy machine that need not be n1.
         let files = [1, 2, 3].map(|at| hosts.dir(at).join("findings.json"));
         let told = files.iter().map(|file| std::fs::read(file).unwrap_or_default());
@@ -117,10 +117,7 @@ async fn a_volume_that_lost_its_server_says_so_and_is_mended_without_a_client() 
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
     write(&hosts, 2, "vm1").await;
     hosts.kill(2);
-    eventually(20, "the lost server is told of", || {
-        let health = hosts.run(1, &["health"]).stdout;
-        if health.contains("VOLUME_UNSERVED") && health.contains("n2") { Ok(()) } else { Err(health) }
-    });
+    hosts.wait_for_problem(1, "VOLUME_UNSERVED", &["n2"]);
     hosts.restart(2);
     wait_until_known_whole(&hosts, 1);
     assert_eq!(volumes(&hosts, 1)[0]["state"], "idle", "it is let go again");
@@ -141,7 +138,7 @@ async fn health_tells_of_a_take_over_while_it_waits() {
     let mut guests = std::pin::pin!(futures::future::join_all(names.iter().map(|name| hosts.connect(1, name))));
     assert!(tokio::time::timeout(Duration::from_secs(2), &mut guests).await.is_err(), "no guest has to wait");
     // A failover timed out after a minute, and is told of then in any case.
-    eventually(30, "a take-over is said to wait", || {
+    eventually("a take-over is said to wait", || {
         let health = hosts.run(3, &["health"]).stdout;
         if health.contains("journal members does not answer") { Ok(()) } else { Err(health) }
     });
@@ -154,10 +151,10 @@ async fn events_tell_when_an_idle_volume_loses_a_host_and_when_it_is_whole_again
     cluster.guest("vm1").await.write(0, &vec![7; 1 << 20], 0).await.expect("a write");
     cluster.stop();
     cluster.start();
-    cluster.wait_until_whole(60);
+    cluster.wait_until_whole();
     for (command, event) in [("stop", "redundancy_lost"), ("start", "redundancy_back")] {
         cluster.ok(&["node", command, "n3"]);
-        eventually(30, event, || match cluster.run(&["events"]).stdout {
+        eventually(event, || match cluster.run(&["events"]).stdout {
             told if told.contains(event) => Ok(()),
             told => Err(told),
         });
@@ -173,7 +170,7 @@ fn replace(hosts: &mut Hosts, node: usize, at: usize) {
     let (name, path) = (format!("n{node}"), dir.to_string_lossy().into_owned());
     let place = ["--dir", &path, "--name", &name, "--host", "localhost", "--listen", &listen, "--address", &listen];
     let how = ["--device-size", "2GiB", "--replace", "--accept-data-loss", "--no-start"];
-    eventually(20, "the successor is let in", || {
+    eventually("the successor is let in", || {
         let joined = hosts.run(at, &[&["node", "join", &token, "--peer", &peer][..], &place, &how].concat());
         if joined.code == 0 { Ok(()) } else { Err(joined.stderr) }
     });
@@ -186,7 +183,7 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
     write(&hosts, 2, "vm1").await;
     restart_in_order(&mut hosts, 2);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.kill(3);
     replace(&mut hosts, 3, 1);
     wait_until_known_whole(&hosts, 1);
@@ -199,30 +196,18 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
     hosts.reap(2);
     std::fs::remove_file(hosts.dir(2).join("device.img")).expect("lost");
     hosts.restart(2);
-    eventually(60, "n1 is down", || match hosts.state(2, 1) {
-        state if state == "down" => Ok(()),
-        state => Err(state),
-    });
+    hosts.wait_for_state(2, 1, "down");
     hosts.kill(3);
     hosts.restart(1);
-    eventually(60, "n3 is down", || match hosts.state(1, 3) {
-        state if state == "down" => Ok(()),
-        state => Err(state),
-    });
+    hosts.wait_for_state(1, 3, "down");
     replace(&mut hosts, 3, 1);
-    eventually(30, "n3 is up", || match hosts.state(2, 3) {
-        state if state == "up" => Ok(()),
-        state => Err(state),
-    });
+    hosts.wait_for_state(2, 3, "up");
     let old = hosts.ok(2, &["node", "show", "n2"])["device"].as_str().expect("an id").to_owned();
     let new = hosts.dir(2).join("new.img");
     std::fs::File::create(&new).and_then(|file| file.set_len(2 << 30)).expect("a blank file");
     hosts.ok(2, &["device", "replace", &old, &new.to_string_lossy(), "--accept-data-loss", "--no-wait"]);
-    eventually(90, "the volume is called lost", || {
-        let health = hosts.run(1, &["health"]).stdout;
-        if health.contains("VOLUME_LOST") && health.contains("vm1") { Ok(()) } else { Err(health) }
-    });
-    eventually(30, "events, the pool and what-if say the same", || {
+    hosts.wait_for_problem(1, "VOLUME_LOST", &["vm1"]);
+    eventually("events, the pool and what-if say the same", || {
         let (events, pools) = (hosts.run(1, &["events"]).stdout, hosts.ok(1, &["pool", "list"]));
         let outlook = hosts.run(1, &["what-if", "--lose", "n1"]).stdout;
         let agree = events.contains("data_lost") && pools[0]["survives"] == 0 && outlook.contains("already lost");

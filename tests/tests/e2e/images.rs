@@ -342,7 +342,7 @@ fn begin_import(cluster: &Cluster, name: &str, data: &[u8]) -> Child {
     let mut importing =
         volume(cluster, &["import", "-", name, "--size", "4MiB"]).stdin(Stdio::piped()).spawn().expect("a process");
     importing.stdin.as_mut().expect("its input").write_all(&data[..MIB]).expect("written");
-    eventually(20, "the volume is being filled", || match cluster.run(&["volume", "stat", name]) {
+    eventually("the volume is being filled", || match cluster.run(&["volume", "stat", name]) {
         stat if stat.code == 0 && stat.json()["engine"]["writes"].as_u64() > Some(0) => Ok(()),
         stat => Err(format!("{stat:?}")),
     });
@@ -358,7 +358,7 @@ async fn a_killed_import_leaves_a_volume_that_nobody_can_use_by_accident() {
         let mut importing = begin_import(&cluster, volume, &data);
         assert_eq!(cluster.run(&["volume", "accept", volume]).code, UNAVAILABLE, "it is still running");
         importing.kill().and_then(|()| importing.wait()).expect("it ends");
-        eventually(20, "it is abandoned", || match &cluster.ok(&["volume", "stat", volume])["incomplete"] {
+        eventually("it is abandoned", || match &cluster.ok(&["volume", "stat", volume])["incomplete"] {
             mark if mark["running"] == false => Ok(()),
             mark => Err(mark.to_string()),
         });
@@ -511,7 +511,7 @@ fn an_import_that_fails_leaves_things_as_they_were() {
     for signal in ["-INT", "-HUP"] {
         let mut importing = pipe("8MiB").expect("a process");
         importing.stdin.as_mut().expect("its input").write_all(&data.repeat(3)).expect("written");
-        eventually(20, "the volume is being filled", || match cluster.run(&["volume", "stat", "new"]) {
+        eventually("the volume is being filled", || match cluster.run(&["volume", "stat", "new"]) {
             stat if stat.code == 0 && stat.json()["engine"]["writes"].as_u64() > Some(0) => Ok(()),
             stat => Err(format!("{stat:?}")),
         });
@@ -571,7 +571,7 @@ fn an_export_makes_a_whole_file_or_none() {
     let forced = [&export[..], &["--force"]].concat();
     let exporting = volume(&cluster, &forced).spawn().expect("a process");
     let folder = cluster.dir().with_extension("images");
-    eventually(20, "a file beside it", || match files(&folder) {
+    eventually("a file beside it", || match files(&folder) {
         files if files.iter().any(|name| name.ends_with(".part")) => Ok(()),
         files => Err(format!("{files:?}")),
     });
@@ -584,7 +584,7 @@ fn an_export_makes_a_whole_file_or_none() {
         cluster.ok(&["node", "start", node]);
     }
     // The reads of the first one end, too.
-    eventually(60, "nobody uses the volume", || match &cluster.ok(&["volume", "stat", "vm1"])["clients"] {
+    eventually("nobody uses the volume", || match &cluster.ok(&["volume", "stat", "vm1"])["clients"] {
         clients if clients == 0 => Ok(()),
         clients => Err(clients.to_string()),
     });
@@ -606,7 +606,7 @@ fn an_image_that_a_guest_changes_is_not_imported() {
         let mut guest = tool("qemu-nbd");
         guest.args(["-t", "-f", format, "-k", &name(&socket), &name(&image)]).stdin(Stdio::null());
         let mut guest = guest.spawn().expect("a process");
-        eventually(20, "it has the image", || if socket.exists() { Ok(()) } else { Err("no socket".into()) });
+        eventually("it has the image", || if socket.exists() { Ok(()) } else { Err("no socket".into()) });
         let refused = cluster.run(&["volume", "import", &name(&image), "new"]);
         guest.kill().and_then(|()| guest.wait()).expect("it ends");
         assert_refused(&cluster, &refused, UNAVAILABLE, "in use");

@@ -95,7 +95,7 @@ impl Site {
     }
 
     fn wait_for_nodes(&self, field: &str, wanted: &[&str]) {
-        eventually(60, field, || match self.nodes(field) {
+        eventually(field, || match self.nodes(field) {
             found if found == wanted => Ok(()),
             found => Err(format!("{found:?}")),
         });
@@ -112,7 +112,7 @@ impl Site {
 
     fn start(&self, host: usize) {
         self.ok(host, "setsid xsan node run >>/var/lib/xsan/xsan.log 2>&1 </dev/null &");
-        eventually(60, "the daemon answers", || match self.run(host, "xsan node list") {
+        eventually("the daemon answers", || match self.run(host, "xsan node list") {
             listed if listed.code == 0 => Ok(()),
             listed => Err(listed.stderr),
         });
@@ -128,7 +128,7 @@ impl Site {
         let own = root.parent().and_then(Path::file_name).expect("a name").to_string_lossy();
         if mounts().contains(&format!("{own}/")) {
             outcome(Command::new("kill").args(["-KILL", pid.trim()]));
-            eventually(60, "the daemon ends", || if mounts().is_empty() { Ok(()) } else { Err(pid.clone()) });
+            eventually("the daemon ends", || if mounts().is_empty() { Ok(()) } else { Err(pid.clone()) });
         }
         std::fs::remove_file(path).expect("removed");
     }
@@ -231,7 +231,7 @@ fn a_changed_setting_is_applied_or_refused() {
     site.start(2);
     site.wait_for_nodes("state", &["up", "up"]);
     site.wait_for_nodes("name", &["h1", "edited"]);
-    eventually(60, "the name is recorded", || match site.run(2, "cat /var/lib/xsan/applied-name").stdout {
+    eventually("the name is recorded", || match site.run(2, "cat /var/lib/xsan/applied-name").stdout {
         name if name == "edited" => Ok(()),
         name => Err(name),
     });
@@ -260,7 +260,7 @@ fn a_changed_setting_is_applied_or_refused() {
 
     // The unchanged file does not undo `node rename`.
     site.start(2);
-    eventually(60, "the outdated name is reported", || match site.run(2, "cat /var/lib/xsan/xsan.log").stdout {
+    eventually("the outdated name is reported", || match site.run(2, "cat /var/lib/xsan/xsan.log").stdout {
         log if log.contains("the cluster has another name") => Ok(()),
         log => Err(log),
     });

@@ -38,7 +38,7 @@ const REST: [&str; 4] = ["read -P 5 4M 1M", "read -P 8 7M 1M", "read -P 0 8M 56M
 /// Waits for a health problem, and returns its message.
 fn problem(status: impl Fn() -> Value, code: &str, part: &str) -> String {
     let mut found = String::new();
-    eventually(60, code, || {
+    eventually(code, || {
         let problems = status()["problems"].clone();
         let mut all = problems.as_array().into_iter().flatten();
         let problem = all.find(|it| it["code"] == code && text(&it["message"]).contains(part));
@@ -69,7 +69,7 @@ impl Server {
         let _ = std::fs::remove_file(socket);
         let server =
             Self(tools::tool(program).args(arguments).stderr(std::process::Stdio::null()).spawn().expect("it runs"));
-        eventually(20, "the server listens", || socket.exists().then_some(()).ok_or_else(String::new));
+        eventually("the server listens", || socket.exists().then_some(()).ok_or_else(String::new));
         server
     }
 }
@@ -105,7 +105,7 @@ fn writes_to_an_imported_export_survive_a_failover_and_the_loss_of_the_source() 
 
     drop(server);
     hosts.kill(2);
-    eventually(60, "host 3 serves it", || io(&hosts.dir(3), "vm", &written).then_some(()).ok_or_else(String::new));
+    eventually("host 3 serves it", || io(&hosts.dir(3), "vm", &written).then_some(()).ok_or_else(String::new));
     problem(|| hosts.status(3), "VOLUME_FETCH_WAITS", "source.sock: ");
     let blocked = std::thread::spawn({
         let dir = hosts.dir(3);

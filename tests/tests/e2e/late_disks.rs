@@ -17,7 +17,7 @@ async fn cluster_without_n3() -> (Hosts, Shared, PathBuf) {
     write_some(hosts.dir(2), "vm1", &ledger, &mut Random::of_test(), 2, 2 << 20).await;
     // The handover seals everything.
     hosts.ok(1, &["volume", "attach", "vm1"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let node = hosts.ok(1, &["node", "show", "n3"]);
     let index = hosts.dir(3).join(format!("index-{}", node["devices"][0]["id"].as_str().expect("an id")));
     hosts.kill(3);
@@ -26,7 +26,7 @@ async fn cluster_without_n3() -> (Hosts, Shared, PathBuf) {
 
 /// Reads the volume without n2, and so from the disk of n3.
 async fn read_from_n3(hosts: &mut Hosts, ledger: &Shared) {
-    hosts.wait_until_whole(1, 90);
+    hosts.wait_until_whole(1);
     hosts.kill(2);
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
     read_all_back(&mut guest, ledger, "from the late disk").await;
@@ -50,7 +50,7 @@ async fn a_host_runs_and_stops_while_a_disk_is_scanned_and_shows_the_progress() 
     hosts.restart(3);
     hosts.wait_for_problem(3, "DEVICE_MISSING", &["scanning for shards", "serves the disk as soon as it is open"]);
     // After a slow restart, the node can be marked down for a moment, and then has no report.
-    eventually(30, "the progress is shown", || match &hosts.ok(3, &["node", "show", "n3"])["unopened"][0] {
+    eventually("the progress is shown", || match &hosts.ok(3, &["node", "show", "n3"])["unopened"][0] {
         disk if disk["percent"].is_u64() && disk["seconds_left"].is_u64() => Ok(()),
         disk => Err(disk.to_string()),
     });
@@ -127,7 +127,7 @@ fn restart_during_a_stall(ending: &str) {
     let signal = |name: &str| Command::new("kill").args([name, &server.pid().to_string()]).status().expect("sent");
     hosts.ok(3, &["device", "add", &disk.to_string_lossy()]);
     let online = |hosts: &Hosts, expected: usize| {
-        eventually(120, "n3 serves the disks that respond", || {
+        eventually("n3 serves the disks that respond", || {
             let node = hosts.status(1)["nodes"][2].take();
             let disks = node["devices"].as_array().into_iter().flatten().filter(|disk| disk["missing"] == false);
             if node["answers"] == true && disks.count() == expected { Ok(()) } else { Err(node.to_string()) }

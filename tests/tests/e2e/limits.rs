@@ -30,7 +30,7 @@ impl Daemon {
         command.args(["dev", "--nodes", "1", "--device-size", "300MiB", "--dir"]).arg(&dir).args(options);
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("prlimit of util-linux");
         let daemon = Self { child, dir, _scratch: scratch };
-        eventually(60, "the daemon is ready", || {
+        eventually("the daemon is ready", || {
             let status = daemon.run(&["status"]);
             if status.code == 0 { Ok(()) } else { Err(status.stderr) }
         });
@@ -106,7 +106,7 @@ async fn too_many_clients_never_hang_a_command_a_scrape_or_a_guest() {
     let xml = daemon.run(&["virt", "xml", "vm2", "--virtio"]);
     assert!(xml.code != 0 && xml.stdout.is_empty() && xml.stderr.contains("no vhost-user socket"), "{xml:?}");
     drop((guests, idle_admin, idle_metrics));
-    eventually(60, "the volume has a vhost-user socket", || {
+    eventually("the volume has a vhost-user socket", || {
         let xml = daemon.run(&["virt", "xml", "vm2", "--virtio"]);
         if xml.code == 0 { Ok(()) } else { Err(xml.stderr) }
     });
@@ -120,7 +120,7 @@ fn a_daemon_without_a_free_descriptor_refuses_commands_and_recovers() {
     let open = std::fs::read_dir(format!("/proc/{}/fd", daemon.child.id())).expect("its files").count();
     daemon.set_soft_limit(open);
     let mut idle = Vec::new();
-    eventually(30, "a command is refused", || {
+    eventually("a command is refused", || {
         idle.push(daemon.admin());
         let status = daemon.run(&["status"]);
         if status.code == 7 && status.stderr.contains("closed the connection") {
@@ -148,7 +148,7 @@ fn requests_beyond_the_limits_of_the_admin_api_are_refused_with_the_reason() {
         stream
     });
     let _waiting: Vec<_> = waiting.collect();
-    eventually(30, "a further command is refused", || {
+    eventually("a further command is refused", || {
         let status = daemon.run(&["status"]);
         if status.stderr.contains("the daemon is busy") { Ok(()) } else { Err(format!("{status:?}")) }
     });

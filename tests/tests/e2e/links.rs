@@ -15,7 +15,7 @@ fn in_network(nodes: usize) -> Option<Hosts> {
 fn make_volume(hosts: &Hosts) {
     hosts.ok(1, &["pool", "create", "narrow", "--ec", "2+1", "--rebuild-after", "1s"]);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB", "--pool", "narrow"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
 }
 
 fn content(offset: u64, round: u8) -> Vec<u8> {
@@ -39,7 +39,7 @@ async fn compare(hosts: &Hosts, node: usize, round: u8) {
 
 fn leader(hosts: &Hosts) -> usize {
     let mut leader = None;
-    eventually(60, "three voters and a leader", || {
+    eventually("three voters and a leader", || {
         let status = hosts.status(1);
         let roles: Vec<&Value> =
             status["nodes"].as_array().into_iter().flatten().map(|node| &node["metadata"]).collect();
@@ -65,7 +65,7 @@ fn with_jumbo_frames(nodes: usize) -> Option<Hosts> {
 async fn fail_over_from(hosts: &Hosts, victim: usize, other: usize) {
     write(hosts, victim, 1).await;
     hosts.network().set_port_mtu(victim, 1500);
-    within(40, "failover without the host that moves no data", compare(hosts, other, 1)).await;
+    within("failover without the host that moves no data", compare(hosts, other, 1)).await;
     write(hosts, other, 2).await;
     let name = format!("n{victim}");
     for at in 1..=hosts.count() {
@@ -80,7 +80,7 @@ async fn a_leader_that_moves_no_data_is_replaced_and_its_data_is_rebuilt() {
     let victim = leader(&hosts);
     let other = victim % 4 + 1;
     fail_over_from(&hosts, victim, other).await;
-    eventually(120, "its data is rebuilt on the others", || {
+    eventually("its data is rebuilt on the others", || {
         match hosts.ok(other, &["node", "show", &format!("n{victim}")])["rebuild"].take() {
             rebuild if rebuild == json!({ "state": "done" }) => Ok(()),
             rebuild => Err(rebuild.to_string()),
@@ -105,21 +105,21 @@ async fn a_stalled_disk_goes_offline_alone_and_a_host_goes_down_only_with_all_it
     hosts.machine(3).hang_disk(Some("device.img"));
     write(&hosts, 1, 3).await;
     hosts.wait_for_problem(1, "DEVICE_MISSING", &["returns by itself", &replace]);
-    eventually(60, "the host is up with one disk offline", || {
+    eventually("the host is up with one disk offline", || {
         let node = hosts.status(1)["nodes"][2].take();
         let offline = node["devices"].as_array().into_iter().flatten().filter(|disk| disk["missing"] == true);
         if node["state"] == "up" && offline.count() == 1 { Ok(()) } else { Err(node.to_string()) }
     });
     compare(&hosts, 1, 3).await;
     hosts.machine(3).hang_disk(None);
-    hosts.wait_until_whole(1, 90);
+    hosts.wait_until_whole(1);
 
     hosts.machine(3).hang(true);
     hosts.wait_for_problem(1, "DEVICE_SLOW", &["xsan device replace"]);
     hosts.wait_for_problem(1, "NODE_DOWN", &["a restart will not help", "xsan device replace"]);
     write(&hosts, 1, 2).await;
     hosts.machine(3).hang(false);
-    hosts.wait_until_whole(1, 90);
+    hosts.wait_until_whole(1);
     compare(&hosts, 3, 2).await;
 }
 
@@ -134,7 +134,7 @@ mod soak {
         let (victim, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
         fail_over_from(&hosts, victim, other).await;
         hosts.network().set_port_mtu(victim, 9000);
-        hosts.wait_until_whole(other, 90);
+        hosts.wait_until_whole(other);
         // Only a repaired copy on the victim can stand in for this host.
         hosts.kill(other);
         compare(&hosts, victim, 2).await;
@@ -149,7 +149,7 @@ mod soak {
         let (one, between) = (other % 3 + 1, (other + 1) % 3 + 1);
         write(&hosts, one, 1).await;
         hosts.network().cut(one, other);
-        within(30, "writes without the link to the leader", write(&hosts, one, 2)).await;
+        within("writes without the link to the leader", write(&hosts, one, 2)).await;
         for at in 1..=3 {
             hosts.wait_for_problem(
                 at,
@@ -159,14 +159,14 @@ mod soak {
         }
         hosts.ok(one, &["snapshot", "create", "vm1"]);
         compare(&hosts, other, 2).await;
-        eventually(60, "nothing is down or degraded", || match hosts.status(other)["problems"].take() {
+        eventually("nothing is down or degraded", || match hosts.status(other)["problems"].take() {
             problems if ["NODE_", "VOLUME_"].iter().any(|code| problems.to_string().contains(code)) => {
                 Err(problems.to_string())
             }
             _ => Ok(()),
         });
         hosts.network().heal();
-        (1..=3).for_each(|at| hosts.wait_until_whole(at, 90));
+        (1..=3).for_each(|at| hosts.wait_until_whole(at));
         hosts.kill(between);
         compare(&hosts, other, 2).await;
     }

@@ -50,7 +50,7 @@ impl Site {
         }
         let daemon = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         self.daemons.insert(host, daemon.expect("the program starts"));
-        eventually(60, "the daemon answers", || match self.ask(host, &["status"]) {
+        eventually("the daemon answers", || match self.ask(host, &["status"]) {
             // It cannot serve without a pool, and says so.
             told if [0, 3].contains(&told.code) => Ok(()),
             told => Err(told.stderr),
@@ -65,7 +65,7 @@ impl Site {
     }
 
     fn wait_until(&self, at: usize, host: usize, wanted: &str) {
-        eventually(60, "a host's state is seen", || {
+        eventually("a host's state is seen", || {
             let told = self.ask(at, &["node", "show", &format!("h{host}")]);
             let is_so = told.code == 0 && told.json()["state"] == wanted;
             if is_so { Ok(()) } else { Err(format!("{told:?}")) }
@@ -111,12 +111,12 @@ fn a_host_whose_address_has_changed_comes_back_by_itself() {
     // Now nobody can note the new address without the host that has it.
     hosts.kill(3);
     hosts.restart(2);
-    eventually(20, "its new address is known", || {
+    eventually("its new address is known", || {
         let told = hosts.run(1, &["node", "show", "n2"]);
         if told.stdout.contains("10.77.0.22:7400") { Ok(()) } else { Err(format!("{told:?}")) }
     });
     hosts.restart(3);
-    hosts.wait_until_whole(1, 20);
+    hosts.wait_until_whole(1);
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn a_removed_host_that_is_started_again_says_that_it_was_removed() {
     let removed = site.ask(1, &["node", "remove", "h2", "--yes"]);
     assert_eq!(removed.code, 0, "{removed:?}");
     site.start(2, None);
-    eventually(20, "it says so", || {
+    eventually("it says so", || {
         let health = site.ask(2, &["health"]);
         let codes: Vec<String> =
             health.json().as_array().into_iter().flatten().map(|one| one["code"].to_string()).collect();
@@ -255,7 +255,7 @@ fn disks_that_return_under_other_names_are_found_by_their_labels() {
         DiskName::link(&disk.path, Path::new("/dev/disk/by-uuid"), uuid.trim())
     });
     site.start(1, None);
-    eventually(60, "both disks are served", || {
+    eventually("both disks are served", || {
         let settings = std::fs::read_to_string(site.dir(1).join("xsan.toml")).expect("settings");
         let health = site.ask(1, &["health"]).stdout;
         if settings.contains("former") || health.contains("DEVICE_MISSING") { Err(settings + &health) } else { Ok(()) }

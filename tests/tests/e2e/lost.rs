@@ -21,7 +21,7 @@ async fn written() -> Hosts {
     let all: Vec<u8> = (0..BLOCKS).flat_map(content).collect();
     hosts.connect(1, "vm1").await.expect("served").write(0, &all, 0).await.expect("a write");
     hosts.ok(2, &["volume", "attach", "vm1"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts
 }
 
@@ -72,14 +72,14 @@ async fn a_block_whose_good_copy_is_away_is_not_called_lost() {
     assert!(refused.code != 0 && refused.stderr.contains("cannot determine which data"), "{refused:?}");
     assert!(!refused.stderr.contains("device ") || refused.stderr.contains(" of node n"), "{refused:?}");
     hosts.restart(3);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert_eq!(unreadable(&hosts, 1), json!([]));
 }
 
 /// Its node runs without it. A new disk takes its place.
 fn give_up_disk(hosts: &Hosts, node: usize) {
     let told = || hosts.run(node, &["node", "show", &format!("n{node}")]);
-    eventually(60, "it runs without its disk", || match told() {
+    eventually("it runs without its disk", || match told() {
         told if told.code == 0 && told.json()["state"] == "up" && told.json()["devices"][0]["missing"] == true => {
             Ok(())
         }
@@ -105,12 +105,12 @@ async fn the_newest_writes_are_lost_and_never_read_as_zeroes(killed: &[usize]) {
     (2..=3).for_each(|node| std::fs::remove_file(hosts.dir(node).join("device.img")).expect("lost"));
     killed.iter().for_each(|&node| hosts.restart(node));
     (2..=3).for_each(|node| give_up_disk(&hosts, node));
-    eventually(180, "the volume is called lost, and the disks are forgotten", || match hosts.status(1) {
+    eventually("the volume is called lost, and the disks are forgotten", || match hosts.status(1) {
         now if now["pools"][0]["away"] == json!([]) && now["volumes"][0]["redundancy"] == "lost" => Ok(()),
         now => Err(now["reasons"].to_string()),
     });
     hosts.ok(2, &["volume", "attach", "vm1"]);
-    eventually(30, "status leads with the loss", || {
+    eventually("status leads with the loss", || {
         let told = outcome(Command::new(program()).arg("--admin").arg(hosts.dir(1).join("admin.sock")).arg("status"));
         if told.stdout.lines().next().is_some_and(|line| line.ends_with("DATA LOST")) {
             Ok(())

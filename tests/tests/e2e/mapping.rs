@@ -36,7 +36,7 @@ async fn map(source: Source, name: &str) -> Device {
             report.send_modify(|it| *it = connected.as_ref().map(|it| it.1.size).map_err(|it| it.1.message.clone()));
             connected.map(|(channel, _)| channel).map_err(|(obstacle, _)| obstacle)
         };
-        relay::run(&env, own, None, connect).await
+        relay::run(&env, &relay::Backlog::default(), own, None, connect).await
     });
     Device { kernel, connection }
 }
@@ -161,7 +161,7 @@ async fn no_host_takes_a_snapshot_from_its_device() {
     let mut device = map(Source::Node { dir: hosts.dir(3) }, "data@mapped").await;
     assert!(device.holds(0, 0).await);
     let wait_until_listed = |hosts: &Hosts| {
-        eventually(30, "the device is listed", || {
+        eventually("the device is listed", || {
             match hosts.ok(1, &["volume", "stat", "data"])["mapped_devices"][0].clone() {
                 device if device["name"] == "data@mapped" && device["host"] == "n3" => Ok(()),
                 device => Err(device.to_string()),
@@ -179,9 +179,7 @@ async fn no_host_takes_a_snapshot_from_its_device() {
     hosts.ok(1, &["snapshot", "delete", "data@other", "--yes"]);
 
     hosts.signal(3, "STOP");
-    eventually(60, "the device of a silent host counts", || {
-        is_refused(&hosts, &delete).then_some(()).ok_or(String::new())
-    });
+    eventually("the device of a silent host counts", || is_refused(&hosts, &delete).then_some(()).ok_or(String::new()));
     hosts.ok(1, &["volume", "release", "data"]);
     hosts.signal(3, "CONT");
     wait_until_listed(&hosts);

@@ -134,7 +134,7 @@ async fn who_asks_every_host_counts_nothing_twice() {
     let told_by =
         |nodes: &[usize]| -> Vec<(String, f64)> { nodes.iter().flat_map(|&node| series(&hosts.dir(node))).collect() };
     // While another one begins to lead, nobody may.
-    eventually(30, "one of them tells of the cluster", || {
+    eventually("one of them tells of the cluster", || {
         let told = told_by(&[1, 2, 3]);
         let count = |name: &str| told.iter().filter(|(told, _)| told.starts_with(name)).count();
         let once = ["xsan_volume_size_bytes", "xsan_volume_write_bytes_total", "xsan_pool_usable_bytes"].map(count);
@@ -145,7 +145,7 @@ async fn who_asks_every_host_counts_nothing_twice() {
     hosts.kill(3);
     let told_by =
         |nodes: &[usize]| -> Vec<(String, f64)> { nodes.iter().flat_map(|&node| series(&hosts.dir(node))).collect() };
-    eventually(60, "both know that n3 is down, one tells what that means", || {
+    eventually("both know that n3 is down, one tells what that means", || {
         let told = told_by(&[1, 2]);
         let count =
             |name: &str, wanted: f64| told.iter().filter(|(told, at)| told.starts_with(name) && *at == wanted).count();

@@ -28,7 +28,7 @@ async fn a_drained_node_can_be_unplugged_without_loss_of_redundancy() {
     hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
     let ledger = ledger();
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 48 << 20).await;
-    eventually(60, "shards on n7", || if shards_on(&hosts, 1, 7) > 0 { Ok(()) } else { Err("none".into()) });
+    eventually("shards on n7", || if shards_on(&hosts, 1, 7) > 0 { Ok(()) } else { Err("none".into()) });
 
     let drained = std::thread::scope(|scope| {
         let drained = scope.spawn(|| hosts.run(2, &["node", "drain", "n7"]));
@@ -39,18 +39,18 @@ async fn a_drained_node_can_be_unplugged_without_loss_of_redundancy() {
     assert_eq!(drained.code, 0, "{drained:?}");
     assert_eq!(hosts.state(1, 7), "draining");
     read_back(&hosts, 1, &ledger, "when n7 was drained").await;
-    eventually(60, "n7 holds nothing", || match hosts.ok(1, &["node", "show", "n7"]) {
+    eventually("n7 holds nothing", || match hosts.ok(1, &["node", "show", "n7"]) {
         node if node["shards"] == 0 && node["members"] == 0 => Ok(()),
         node => Err(format!("{} shards, {} members", node["shards"], node["members"])),
     });
-    hosts.wait_until_whole(1, 30);
+    hosts.wait_until_whole(1);
     let refused = hosts.run(1, &["node", "remove", "n7", "--yes"]);
     assert!(refused.code == 2 && refused.stderr.contains("up"), "{refused:?}");
 
     hosts.kill(7);
-    eventually(60, "n7 is down", || if hosts.state(1, 7) == "down" { Ok(()) } else { Err("not yet".into()) });
+    eventually("n7 is down", || if hosts.state(1, 7) == "down" { Ok(()) } else { Err("not yet".into()) });
     hosts.ok(1, &["node", "remove", "n7", "--yes"]);
-    hosts.wait_until_whole(1, 30);
+    hosts.wait_until_whole(1);
     // As many may be lost as before.
     hosts.kill(3);
     hosts.kill(4);
@@ -89,15 +89,15 @@ async fn a_device_is_replaced_under_load_and_a_new_one_gets_its_share() {
     // The new set of devices is that of the settings, too.
     hosts.kill(2);
     hosts.restart(2);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let third = hosts.ok(2, &["device", "add", &blank("third.img")])["device"].as_str().expect("an id").to_owned();
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 48 << 20).await;
-    eventually(60, "the new device has data", || {
+    eventually("the new device has data", || {
         let listed = hosts.ok(2, &["device", "list"]);
         let used = listed.as_array().into_iter().flatten().find(|line| line["id"] == *third).map(|line| &line["used"]);
         if used.and_then(serde_json::Value::as_u64).unwrap_or(0) > 0 { Ok(()) } else { Err(listed.to_string()) }
     });
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     // n1 serves; of the others only n2 is left.
     hosts.kill(3);
     hosts.kill(4);
@@ -122,13 +122,13 @@ async fn with_orphan() -> (Hosts, Vec<usize>, usize) {
     guest.flush().await.expect("a flush");
     // A node that is slow to report shows no member, and a set that is being replaced has more.
     let mut members = Vec::new();
-    eventually(60, "two members, which survive one lost node", || {
+    eventually("two members, which survive one lost node", || {
         members = nodes_with_journals(&hosts, 1);
         if members.len() == 2 { Ok(()) } else { Err(format!("{members:?}")) }
     });
     hosts.kill(1);
     hosts.restart(1);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let at = (1..=7).find(|node| !members.contains(node)).expect("seven nodes");
     (hosts, members, at)
 }
@@ -165,7 +165,7 @@ async fn a_drain_ends_though_the_owner_of_open_rows_has_crashed() {
     }
     hosts.kill(1);
     hosts.restart(1);
-    hosts.wait_until_whole(2, 60);
+    hosts.wait_until_whole(2);
     hosts.ok(2, &["node", "drain", "n7"]);
     for name in volumes {
         let mut guest = hosts.connect(2, name).await.expect("served");
@@ -188,20 +188,20 @@ mod soak {
         let ledger = ledger();
         write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 48 << 20).await;
         hosts.kill(7);
-        eventually(60, "n7 is down", || if hosts.state(1, 7) == "down" { Ok(()) } else { Err("not yet".into()) });
+        eventually("n7 is down", || if hosts.state(1, 7) == "down" { Ok(()) } else { Err("not yet".into()) });
         let refused = hosts.run(1, &["node", "remove", "n7", "--yes"]);
         assert!(refused.code == 2 && refused.stderr.contains("drain"), "it holds data: {refused:?}");
         // A move begins that counts on n7.
         let disk = hosts.dir(1).join("more.img");
         std::fs::File::create(&disk).and_then(|file| file.set_len(1 << 30)).expect("a disk");
         hosts.ok(1, &["device", "add", &disk.to_string_lossy()]);
-        eventually(60, "data moves to the new disk", || {
+        eventually("data moves to the new disk", || {
             let moves = hosts.status(1)["moves"].clone();
             if moves.as_array().is_some_and(|moves| !moves.is_empty()) { Ok(()) } else { Err(moves.to_string()) }
         });
         hosts.ok(1, &["node", "drain", "n7"]);
         hosts.ok(1, &["node", "remove", "n7", "--yes"]);
-        hosts.wait_until_whole(1, 30);
+        hosts.wait_until_whole(1);
         hosts.kill(3);
         hosts.kill(4);
         read_back(&hosts, 1, &ledger, "without n7, and two more").await;
@@ -215,11 +215,7 @@ mod soak {
             let name = format!("n{node}");
             hosts.ok(at, &["node", "drain", &name]);
             hosts.kill(node);
-            eventually(
-                60,
-                "it is down",
-                || if hosts.state(at, node) == "down" { Ok(()) } else { Err("not yet".into()) },
-            );
+            eventually("it is down", || if hosts.state(at, node) == "down" { Ok(()) } else { Err("not yet".into()) });
             hosts.ok(at, &["node", "remove", &name, "--yes"]);
         }
         read_orphan(&hosts, at).await;

@@ -37,7 +37,7 @@ async fn two_lost_nodes_cost_nothing() {
     let ledger = ledger();
     write_some(cluster.dir(), "vm1", &ledger, &mut random, 3, 64 << 20).await;
 
-    cluster.wait_until_whole(60);
+    cluster.wait_until_whole();
     // What is told beforehand is what happens here, and in `three_lost_nodes_make_io_wait_and_resume`.
     let outlook = cluster.ok(&["what-if", "--lose", "n2,n5"]);
     assert_eq!(outlook["survives"], true, "{outlook}");
@@ -51,7 +51,7 @@ async fn two_lost_nodes_cost_nothing() {
     assert_eq!(status["health"], "degraded", "{}", status["reasons"]);
     assert!(status["reasons"].as_array().is_some_and(|reasons| !reasons.is_empty()));
     // Nothing was written since: all the same it is not whole.
-    eventually(60, "the volume is said to lack them", || {
+    eventually("the volume is said to lack them", || {
         let volume = cluster.ok(&["volume", "stat", "vm1"]);
         let is_informed = volume["redundancy"] == "lacking" && volume["lacks"] == serde_json::json!(["n2", "n5"]);
         if is_informed { Ok(()) } else { Err(volume.to_string()) }
@@ -63,13 +63,13 @@ async fn two_lost_nodes_cost_nothing() {
     read_all_back(&mut guest, &ledger, "written without n2 and n5").await;
 
     start(&cluster, &["n2", "n5"]);
-    cluster.wait_until_whole(60);
+    cluster.wait_until_whole();
     // Every position is there again, so any other two may go.
     stop(&cluster, &["n1", "n4"]);
     read_all_back(&mut guest, &ledger, "without n1 and n4").await;
     write_some(cluster.dir(), "vm1", &ledger, &mut random, 3, 16 << 20).await;
     start(&cluster, &["n1", "n4"]);
-    cluster.wait_until_whole(60);
+    cluster.wait_until_whole();
     stop(&cluster, &["n6", "n3"]);
     read_all_back(&mut guest, &ledger, "without n6 and n3").await;
 }
@@ -102,13 +102,13 @@ async fn the_daemon_answers_while_all_nodes_are_stopped_and_they_stay_stopped_af
     assert_eq!(states, ["down", "down"]);
     assert_eq!(status["volumes"][0]["clients"], 1, "{status}");
     start(&cluster, &["n1", "n2"]);
-    assert_eq!(within(60, "the connection survives", guest.read(0, 64 << 10)).await.expect("a read"), bytes);
+    assert_eq!(within("the connection survives", guest.read(0, 64 << 10)).await.expect("a read"), bytes);
     drop(guest);
 
     stop(&cluster, &["n1", "n2"]);
     cluster.kill();
     cluster.spawn();
-    eventually(120, "n1 is still stopped, and starts", || match cluster.run(&["node", "start", "n1"]) {
+    eventually("n1 is still stopped, and starts", || match cluster.run(&["node", "start", "n1"]) {
         started if started.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });
@@ -146,14 +146,14 @@ async fn three_lost_nodes_make_io_wait_and_resume() {
     };
     let reading = tokio::spawn(async move { reader.read(32 << 20, 16 << 20).await });
 
-    eventually(20, "status says why I/O waits", || {
+    eventually("status says why I/O waits", || {
         let status = cluster.status();
         let told = status["reasons"].as_array().is_some_and(|reasons| {
             reasons.iter().any(|reason| reason.as_str().is_some_and(|reason| reason.contains("is blocked")))
         });
         if status["health"] == "stalled" && told { Ok(()) } else { Err(status.to_string()) }
     });
-    eventually(60, "the owner reports that requests wait", || match cluster.status()["volumes"][0].take() {
+    eventually("the owner reports that requests wait", || match cluster.status()["volumes"][0].take() {
         volume if volume["state"] == "waiting" => Ok(()),
         volume => Err(volume.to_string()),
     });
@@ -161,16 +161,16 @@ async fn three_lost_nodes_make_io_wait_and_resume() {
 
     // n3 stopped last. A segment that was sealed between the stops has nothing on n1 and n2.
     start(&cluster, &["n3"]);
-    let read = within(30, "the read ends when a node returns", reading).await.expect("no panic");
+    let read = within("the read ends when a node returns", reading).await.expect("no panic");
     let bytes = read.unwrap_or_else(|error| panic!("a read that waits is no error: {error}"));
     ledger.lock().expect("ledger").check(32 << 20, &bytes).expect("right bytes");
-    let written = within(30, "the write ends when a node returns", writing).await.expect("no panic");
+    let written = within("the write ends when a node returns", writing).await.expect("no panic");
     written.unwrap_or_else(|error| panic!("a write that waits is no error: {error}"));
     let mut guest = cluster.guest("vm1").await;
     read_all_back(&mut guest, &ledger, "with n3 back").await;
     assert_eq!(cluster.status()["health"], "degraded");
     start(&cluster, &["n1", "n2"]);
-    cluster.wait_until_whole(60);
+    cluster.wait_until_whole();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -191,7 +191,7 @@ async fn a_volume_that_waits_for_nodes_keeps_no_other_one_and_no_shutdown_waitin
     stop(&cluster, &["n1", "n2", "n3"]);
     let dir = cluster.dir();
     let waiting = tokio::spawn(async move { connect(&dir, "coded").await });
-    eventually(20, "the take-over of the coded volume has begun", || {
+    eventually("the take-over of the coded volume has begun", || {
         cluster.log().contains("opening the volume is delayed").then_some(()).ok_or_else(|| cluster.log())
     });
     let mut guest = cluster.guest("mirrored").await;
@@ -203,7 +203,7 @@ async fn a_volume_that_waits_for_nodes_keeps_no_other_one_and_no_shutdown_waitin
     assert!(!cluster.log().contains("opening the volume timed out"), "the deletion has waited for the takeover");
     assert!(!waiting.is_finished(), "the coded volume cannot be served: {:?}", waiting.await.map(|got| got.is_ok()));
     cluster.stop();
-    assert!(within(10, "who waited is told", waiting).await.expect("no panic").is_err());
+    assert!(within("who waited is told", waiting).await.expect("no panic").is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -217,7 +217,7 @@ async fn a_node_of_a_development_cluster_is_emptied_and_removed() {
     cluster.ok(&["node", "drain", "n3"]);
     cluster.ok(&["node", "stop", "n3"]);
     cluster.ok(&["node", "remove", "n3", "--yes"]);
-    cluster.wait_until_whole(60);
+    cluster.wait_until_whole();
     let mut guest = cluster.guest("vm1").await;
     read_all_back(&mut guest, &ledger, "without n3").await;
     drop(guest);
@@ -249,10 +249,10 @@ mod soak {
             stop(&cluster, &nodes);
             tokio::time::sleep(Duration::from_millis(random.below(300))).await;
             start(&cluster, &nodes);
-            within(120, "the load", writing).await.expect("the load");
+            within("the load", writing).await.expect("the load");
             let mut guest = cluster.guest("vm1").await;
             read_all_back(&mut guest, &ledger, &format!("round {round}, {nodes:?} came and went")).await;
-            cluster.wait_until_whole(60);
+            cluster.wait_until_whole();
         }
     }
 }

@@ -4,8 +4,8 @@ use serde_json::Value;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
-use xsan_env::lock;
+use std::sync::Arc;
+use xsan_env::Mutex;
 use xsan_tests::receiver::Receiver;
 use xsan_tests::{Cluster, Hosts, eventually, tools};
 
@@ -36,7 +36,7 @@ impl MailServer {
         let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines().map_while(Result::ok);
         let (port, mails) = (lines.next().expect("its port"), Arc::<Mutex<Vec<Value>>>::default());
         let log = Arc::clone(&mails);
-        std::thread::spawn(move || lines.for_each(|line| lock(&log).push(serde_json::from_str(&line).expect("JSON"))));
+        std::thread::spawn(move || lines.for_each(|line| log.lock().push(serde_json::from_str(&line).expect("JSON"))));
         let options = [file("password", &format!("{SECRET}\n")), file("wrong", &format!("not {SECRET}"))].map(|password| {
             format!(
                 "--server localhost:{port} --ca-file {ca} --user xsan --password-file {password} --from xsan@example.com \
@@ -49,17 +49,17 @@ impl MailServer {
     /// The titles so far, without the ID of the cluster.
     fn titles(&self) -> Vec<String> {
         let title = |mail: &Value| Some(mail["title"].as_str()?.split_once("] ")?.1.to_owned());
-        lock(&self.mails).iter().map(|mail| title(mail).expect("a title")).collect()
+        self.mails.lock().iter().map(|mail| title(mail).expect("a title")).collect()
     }
 
     /// Waits for a mail whose title begins so, and returns the titles up to it. They are then forgotten.
     fn until(&self, start: &str) -> Vec<String> {
-        eventually(90, start, || match self.titles() {
+        eventually(start, || match self.titles() {
             titles if titles.last().is_some_and(|last| last.starts_with(start)) => Ok(()),
             titles => Err(format!("{titles:?}")),
         });
         let titles = self.titles();
-        lock(&self.mails).drain(..titles.len());
+        self.mails.lock().drain(..titles.len());
         titles
     }
 }
@@ -84,16 +84,16 @@ fn a_dead_disk_a_dead_leader_and_a_lost_quorum_each_give_one_mail_and_maintenanc
     tools::succeed("qemu-io", &["-f", "raw", "-c", "write 0 4M", &uri]);
     hosts.ok(1, &words(&format!("notify add-mail ops {} --delay 4s", server.options[0])));
     assert_eq!(hosts.ok(2, &words("notify test ops --all-hosts")).as_array().map(Vec::len), Some(3));
-    eventually(60, "all hosts have sent a test", || (server.titles().len() == 3).then_some(()).ok_or_else(String::new));
+    eventually("all hosts have sent a test", || (server.titles().len() == 3).then_some(()).ok_or_else(String::new));
     server.until("Test");
 
     for node in 1..=3 {
-        hosts.wait_until_whole(node, 120);
+        hosts.wait_until_whole(node);
         hosts.ok(node, &words(&format!("node maintenance n{node} --for 1h")));
         hosts.signal(node, "TERM");
         hosts.reap(node);
         hosts.restart(node);
-        hosts.wait_until_whole(node, 120);
+        hosts.wait_until_whole(node);
         hosts.ok(node, &words(&format!("node maintenance n{node} --end")));
     }
 
@@ -106,7 +106,7 @@ fn a_dead_disk_a_dead_leader_and_a_lost_quorum_each_give_one_mail_and_maintenanc
     hosts.kill(3);
     std::fs::rename(&disk, &pulled).expect("moved");
     hosts.restart(3);
-    eventually(90, "n3 is up without its disk", || {
+    eventually("n3 is up without its disk", || {
         let status = hosts.status(1);
         let problems = status["problems"].as_array().expect("a list");
         let codes: Vec<&str> = problems.iter().filter_map(|problem| problem["code"].as_str()).collect();
@@ -180,7 +180,7 @@ fn a_failed_backup_reaches_every_receiver_although_one_hangs_and_no_secret_is_sh
     xsan("backup schedule run daily --wait");
     assert_eq!(server.until("Resolved"), ["Resolved: backup failed"]);
 
-    eventually(60, "each receiver has both messages, and one fails", || {
+    eventually("each receiver has both messages, and one fails", || {
         let counts =
             ["/json", "/gotify", "/ntfy", "/slack", "/errors", "/elsewhere"].map(|path| receiver.at(path).len());
         let health = cluster.run(&["health"]).stdout;
@@ -245,12 +245,12 @@ fn a_refusal_or_a_slow_server_neither_blocks_nor_repeats_a_message() {
     assert!(cluster.run(&words("notify test stranger")).stdout.contains("--ca-file"));
 
     let titles_for = |name: &str| -> Vec<String> {
-        let mails = lock(&server.mails);
+        let mails = server.mails.lock();
         let own = mails.iter().filter(|mail| mail["to"][0] == format!("{name}@example.com"));
         own.filter_map(|mail| mail["title"].as_str().map(str::to_owned)).collect()
     };
     let until = |count: usize| {
-        eventually(120, "each recipient has the message", || {
+        eventually("each recipient has the message", || {
             let counts = [
                 titles_for("ops").len(),
                 titles_for("bob").len(),
@@ -269,7 +269,7 @@ fn a_refusal_or_a_slow_server_neither_blocks_nor_repeats_a_message() {
         assert!(titles[0].contains("] WARNING: ") && titles[1] != titles[0], "{titles:?}");
         assert!(titles[0].starts_with(if name == "slow" { "[XSAN n1,n2,...]" } else { "[XSAN east]" }), "{titles:?}");
     }
-    assert_eq!(lock(&server.mails)[0]["from"], tools::succeed("uname", &["-n"]).trim());
+    assert_eq!(server.mails.lock()[0]["from"], tools::succeed("uname", &["-n"]).trim());
     assert_ne!(receiver.at("/refusing")[0].body, receiver.at("/refusing")[1].body);
     assert_eq!(receiver.at("/busy").len(), 1);
     let health = cluster.run(&["health"]).stdout;

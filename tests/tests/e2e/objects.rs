@@ -86,7 +86,7 @@ async fn a_server_that_fails_for_a_moment_is_asked_again() {
             proxy.fail(fault, 0..1);
             objects.delete(vec!["one".into(), "two".into()]).await.unwrap();
         };
-        within(30, "five requests, a second of pause for each", wait).await;
+        within("five requests, a second of pause for each", wait).await;
     }
 }
 
@@ -150,7 +150,7 @@ mod soak {
         let objects = objects(&server.place("p"), &server.variables(&proxy)).await;
         objects.put("one".into(), vec![7]).await.unwrap();
         proxy.fail(Fault::Silent, 0..1);
-        let read = within(100, "the second try", objects.get("one".into(), None, 1)).await;
+        let read = within("the second try", objects.get("one".into(), None, 1)).await;
         assert_eq!(read.unwrap(), Some(vec![7]));
     }
 }

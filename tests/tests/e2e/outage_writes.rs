@@ -23,17 +23,10 @@ async fn compare(hosts: &Hosts, node: usize, round: u8, mibs: std::ops::Range<u6
     }
 }
 
-fn wait_until_down(hosts: &Hosts, at: usize, node: usize) {
-    eventually(60, "the host is down", || match hosts.state(at, node) {
-        state if state == "down" => Ok(()),
-        state => Err(state),
-    });
-}
-
 fn stop(hosts: &mut Hosts, node: usize) {
     hosts.signal(node, "TERM");
     hosts.reap(node);
-    wait_until_down(hosts, 1, node);
+    hosts.wait_for_state(1, node, "down");
 }
 
 /// A blank host takes the place of a dead one, without consent to any loss.
@@ -44,7 +37,7 @@ fn replace(hosts: &mut Hosts, node: usize) {
     let (name, path) = (format!("n{node}"), dir.to_string_lossy().into_owned());
     let place = ["--dir", &path, "--name", &name, "--host", "localhost", "--listen", &listen, "--address", &listen];
     let how = ["--device-size", "256MiB", "--replace", "--no-start"];
-    eventually(60, "the successor is admitted", || {
+    eventually("the successor is admitted", || {
         let joined = hosts.run(1, &[&["node", "join", &token, "--peer", &peer][..], &place, &how].concat());
         if joined.code == 0 { Ok(()) } else { Err(joined.stderr) }
     });
@@ -66,16 +59,16 @@ async fn writes_from_before_a_maintenance_survive_the_loss_of_another_host() {
     hosts.ok(1, &["node", "maintenance", "n3", "--for", "1h"]);
     stop(&mut hosts, 3);
     // Maintenance moves the journal, so the rows may be sealed before n3 stops, and then have no holes.
-    eventually(60, "the open rows are sealed", || match hosts.status(1)["volumes"][0]["engine"].clone() {
+    eventually("the open rows are sealed", || match hosts.status(1)["volumes"][0]["engine"].clone() {
         engine if engine["open_segments"] == 0 => Ok(()),
         engine => Err(engine.to_string()),
     });
     hosts.kill(2);
     hosts.restart(3);
-    wait_until_down(&hosts, 1, 2);
+    hosts.wait_for_state(1, 2, "down");
     replace(&mut hosts, 2);
-    hosts.wait_until_whole(1, 90);
-    eventually(60, "the stand-ins are freed", || {
+    hosts.wait_until_whole(1);
+    eventually("the stand-ins are freed", || {
         let nodes = hosts.status(1)["nodes"].clone();
         let shards = [0, 1, 2].map(|node| nodes[node]["shards"].as_u64().expect("a count"));
         if shards == [shards[2]; 3] { Ok(()) } else { Err(format!("{shards:?}")) }
@@ -95,7 +88,7 @@ async fn a_disk_that_is_replaced_during_an_outage_passes_its_stand_ins_on() {
     hosts.ok(2, &["device", "replace", &old, &new.to_string_lossy()]);
     hosts.kill(1);
     hosts.restart(3);
-    wait_until_down(&hosts, 2, 1);
+    hosts.wait_for_state(2, 1, "down");
     compare(&hosts, 2, 1, 0..8).await;
 }
 
@@ -111,7 +104,7 @@ async fn writes_during_an_outage_survive_the_loss_of_their_server() {
     write(&mut hosts.connect(2, "vm1").await.expect("served"), 3, 22..24).await;
     hosts.kill(2);
     hosts.restart(3);
-    wait_until_down(&hosts, 1, 2);
+    hosts.wait_for_state(1, 2, "down");
     for (round, mibs) in [(1, 0..2), (2, 2..22), (3, 22..24)] {
         compare(&hosts, 3, round, mibs).await;
     }
@@ -136,7 +129,7 @@ async fn an_outage_weakens_no_old_data_and_guests_wait_rather_than_fail() {
     write(&mut guest, 1, 0..MIBS).await;
     stop(&mut hosts, 3);
     // These overwrites free their own space, so the small disks cannot fill before the leader has counted.
-    within(120, "new data goes without stand-ins", async {
+    within("new data goes without stand-ins", async {
         while !hosts.run(1, &["health"]).stdout.contains("WRITES_UNPROTECTED") {
             write(&mut guest, 2, MIBS..MIBS + 8).await;
         }
@@ -147,13 +140,13 @@ async fn an_outage_weakens_no_old_data_and_guests_wait_rather_than_fail() {
 
     hosts.kill(2);
     hosts.restart(3);
-    wait_until_down(&hosts, 1, 2);
+    hosts.wait_for_state(1, 2, "down");
     for mib in (0..MIBS).step_by(2) {
         compare(&hosts, 1, 1, mib..mib + 1).await;
     }
     hosts.restart(2);
-    within(120, "the waiting write", writes).await.expect("no write has failed");
-    eventually(90, "the errors end with the outage", || match hosts.status(1) {
+    within("the waiting write", writes).await.expect("no write has failed");
+    eventually("the errors end with the outage", || match hosts.status(1) {
         now if now["volumes"][0]["engine"]["segments_with_holes"] == 0 && !now.to_string().contains("WRITES_") => {
             Ok(())
         }
@@ -172,7 +165,7 @@ async fn a_pool_that_forbids_unprotected_writes_keeps_all_data_redundant() {
     let writes = overwrite_until_blocked(&hosts, guest, MIBS);
     assert!(!hosts.status(1).to_string().contains("WRITES_UNPROTECTED"));
     hosts.restart(3);
-    within(120, "the waiting write", writes).await.expect("no write has failed");
+    within("the waiting write", writes).await.expect("no write has failed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -182,7 +175,7 @@ async fn disks_that_the_online_hosts_get_during_an_outage_protect_its_writes() {
     write(&mut guest, 1, 0..MIBS).await;
     stop(&mut hosts, 3);
     let is_unprotected = || hosts.run(1, &["health"]).stdout.contains("WRITES_UNPROTECTED");
-    within(120, "new data goes without stand-ins", async {
+    within("new data goes without stand-ins", async {
         while !is_unprotected() {
             write(&mut guest, 2, MIBS..MIBS + 8).await;
         }
@@ -193,6 +186,6 @@ async fn disks_that_the_online_hosts_get_during_an_outage_protect_its_writes() {
         std::fs::File::create(&disk).and_then(|file| file.set_len(256 << 20)).expect("a blank file");
         hosts.ok(node, &["device", "add", &disk.to_string_lossy()]);
     }
-    eventually(180, "the stand-ins are written", || if is_unprotected() { Err(String::new()) } else { Ok(()) });
+    eventually("the stand-ins are written", || if is_unprotected() { Err(String::new()) } else { Ok(()) });
     compare(&hosts, 1, 2, MIBS..MIBS + 8).await;
 }

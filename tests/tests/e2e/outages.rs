@@ -30,9 +30,9 @@ mod soak {
             hosts.signal(node, "STOP");
         }
         writeln!(commands, "write -P 2 0 4k").expect("sent");
-        let failed = within(180, "the tool gives up", own.write(0, &[1; 4096], 0)).await;
+        let failed = within("the tool gives up", own.write(0, &[1; 4096], 0)).await;
         assert_eq!(failed.expect_err("its hosts are offline").errno(), Some(5));
-        eventually(60, "the engine has given up both writes", || {
+        eventually("the engine has given up both writes", || {
             let log = std::fs::read_to_string(hosts.dir(1).join("xsan.log")).unwrap_or_default();
             if log.matches("request failed").count() >= 2 { Ok(()) } else { Err(log) }
         });

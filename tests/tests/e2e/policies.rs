@@ -44,13 +44,13 @@ async fn all_clients_of_a_volume_together_do_no_more_than_its_policy_allows() {
     // What waits goes on when a limit is taken away: 200 seconds' worth of writes.
     cluster.ok(&["policy", "set", "slow", "--max-iops", "10"]);
     let busy = tokio::spawn(async move { write(&mut guest, 2_000).await });
-    eventually(30, "it is told that a volume is at its limit", || {
+    eventually("it is told that a volume is at its limit", || {
         let used = cluster.ok(&["top"]);
         let is_held = |volume: &serde_json::Value| volume["volume"] == "vm1" && volume["is_held"] == true;
         if used.as_array().expect("volumes").iter().any(is_held) { Ok(()) } else { Err(used.to_string()) }
     });
     cluster.ok(&["policy", "set", "slow", "--max-iops", "none"]);
-    within(60, "writes without a limit", busy).await.expect("no panic");
+    within("writes without a limit", busy).await.expect("no panic");
     cluster.ok(&["pool", "set", "default", "--no-policy"]);
     cluster.ok(&["volume", "set", "vm1", "--no-policy"]);
     cluster.ok(&["policy", "delete", "slow"]);
@@ -108,15 +108,12 @@ async fn guests_of_other_hosts_give_way_to_a_reservation_and_one_that_cannot_be_
 
     // It is owed 16 GiB a second.
     let reserved = tokio::spawn(flood(hosts.connect(1, "vm1").await.expect("served"), 1 << 20, 32));
-    eventually(60, "the reservation is called missed", || {
-        let health = hosts.run(3, &["health"]).stdout;
-        if health.contains("RESERVATION_MISSED") && health.contains("vm1") { Ok(()) } else { Err(health) }
-    });
+    hosts.wait_for_problem(3, "RESERVATION_MISSED", &["vm1"]);
     assert!(gave_way() > 0);
     assert_eq!(hosts.run(3, &["compliance"]).json()[0]["state"], "not_compliant");
 
     hosts.ok(1, &["policy", "set", "gold", "--min-iops", "none", "--max-iops", "10"]);
-    eventually(30, "nobody gives way any more", || {
+    eventually("nobody gives way any more", || {
         let used = hosts.ok(3, &["top"]);
         let is_free = |volume: &serde_json::Value| volume["gives_way"] == false;
         let volumes = used.as_array().expect("volumes");
@@ -157,7 +154,7 @@ async fn a_policy_has_data_compressed_and_all_of_it_is_read_after_a_crash_and_th
     for mib in 0..40 {
         guest.write(mib * MIB, &text(mib), 0).await.expect("a write");
     }
-    eventually(30, "sealed segments are compressed", || {
+    eventually("sealed segments are compressed", || {
         let told = [cluster.ok(&["volume", "stat", "vm1"]), cluster.ok(&["pool", "stat", "default"])];
         if told.iter().all(|of| of["saved_bytes"].as_u64() > Some(20 * MIB)) {
             Ok(())

@@ -65,7 +65,7 @@ const NOTICED_WITHIN: u64 = 10;
 fn other_member(hosts: &Hosts, volume: &str) -> usize {
     hosts.ok(1, &["volume", "attach", volume]);
     let mut members: Vec<usize> = Vec::new();
-    eventually(20, "the volume has two journal members, one of them where it is served", || {
+    eventually("the volume has two journal members, one of them where it is served", || {
         let status = hosts.status(1);
         let nodes = status["nodes"].as_array().expect("nodes");
         members = (1..).zip(nodes).filter(|(_, node)| node["members"] != 0).map(|(number, _)| number).collect();
@@ -85,16 +85,13 @@ async fn a_flushed_write_is_there(rule: &'static str) -> bool {
     guest.write(4096, &[1; 4096], 0).await.expect("a write");
     guest.flush().await.expect("a flush");
     hosts.machine(other).lose_all(true);
-    eventually(60, "the other member is up", || match hosts.state(server, other) {
-        state if state == "up" => Ok(()),
-        state => Err(state),
-    });
+    hosts.wait_for_state(server, other, "up");
     guest.write(0, &[7; 4096], 0).await.expect("a write");
 
     hosts.kill(other);
     hosts.machine(other).lose_power();
     hosts.restart(other);
-    eventually(30, "the restarted node answers", || {
+    eventually("the restarted node answers", || {
         let status = hosts.status(server);
         if status["nodes"][other - 1]["answers"] == true { Ok(()) } else { Err(status["nodes"].to_string()) }
     });
@@ -102,7 +99,7 @@ async fn a_flushed_write_is_there(rule: &'static str) -> bool {
 
     hosts.kill(server);
     hosts.wipe(server);
-    eventually(60, "the volume is served again", || match hosts.run(other, &["volume", "attach", "vm1"]) {
+    eventually("the volume is served again", || match hosts.run(other, &["volume", "attach", "vm1"]) {
         outcome if outcome.code == 0 => Ok(()),
         outcome => Err(outcome.stderr),
     });

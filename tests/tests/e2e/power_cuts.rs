@@ -95,7 +95,7 @@ fn take(step: Step, site: &mut Site, random: &mut Random, guest: &mut Option<Gue
             site.ok(1, &format!("volume create v --size {VOLUME_BYTES} --encrypt"));
             *guest = Some(Guest::start(site.dir(1), progress));
         }
-        Overwrite => eventually(600, "the cleaner has moved data", || {
+        Overwrite => eventually("the cleaner has moved data", || {
             let mut series = crate::metrics::series(&site.dir(1)).into_iter();
             let has_copied =
                 series.any(|(name, bytes)| name.starts_with("xsan_volume_copied_bytes_total") && bytes > 0.0);
@@ -161,7 +161,7 @@ fn record(site: &mut Site, steps: &[Step], random: &mut Random) -> Option<Life> 
 fn read(site: &Site, export: &str) -> Vec<u8> {
     let (uri, file) =
         (format!("nbd+unix:///{export}?socket={}", site.dir(2).join("nbd.sock").display()), site.path("image"));
-    eventually(120, &format!("{export} is served without help"), || {
+    eventually(&format!("{export} is served without help"), || {
         let copied = outcome(tools::tool("timeout").args(["60", "nbdcopy", &uri]).arg(&file));
         if copied.code == 0 { Ok(()) } else { Err(format!("{copied:?} {}", site.run(2, "health").stdout)) }
     });
@@ -179,7 +179,7 @@ fn replay(site: &mut Site, life: &mut Life, cut: &Cut, random: &mut Random) -> R
     HOSTS.into_iter().filter(|host| done.contains(&SetUp(*host))).for_each(|host| site.boot(host, random));
     // The user repeats a command that has not returned.
     if let Some(&SetUp(host)) = rest.first() {
-        eventually(120, "the interrupted command can be repeated", || match site.is_set_up(host) {
+        eventually("the interrupted command can be repeated", || match site.is_set_up(host) {
             true => Ok(()),
             false => Some(site.set_up(host)).filter(|it| it.code != 0).map_or(Ok(()), |it| Err(it.stderr)),
         });

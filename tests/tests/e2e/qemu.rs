@@ -102,7 +102,7 @@ impl Qemu {
 
     pub fn quit(mut self) {
         drop(self.0.stdin.take());
-        eventually(30, "QEMU quits", || self.0.try_wait().expect("its state").map(drop).ok_or("it runs".into()));
+        eventually("QEMU quits", || self.0.try_wait().expect("its state").map(drop).ok_or("it runs".into()));
     }
 }
 

@@ -18,7 +18,6 @@ use xsan_tests::{Cluster, Ledger, Outcome, Random, eventually, within};
 
 const VOLUME_BYTES: u64 = 8 << 20;
 const DISK_BYTES: u64 = 256 << 20;
-const SECONDS: u64 = 90;
 
 /// Hosts `h1`, `h2`, … on loopback, with one volume `v`.
 struct Site {
@@ -134,7 +133,7 @@ impl Site {
     fn start(&mut self, hosts: &[usize]) {
         hosts.iter().for_each(|&host| self.spawn(host));
         for &host in hosts {
-            eventually(SECONDS, "a host is up", || {
+            eventually("a host is up", || {
                 let (status, node) =
                     (self.run(host, &["status"]), self.run(host, &["node", "show", &format!("h{host}")]));
                 let is_up = node.code == 0 && node.json()["state"] == "up" && !status.stdout.is_empty();
@@ -148,7 +147,7 @@ impl Site {
     }
 
     fn wait_until_healthy(&self, host: usize) {
-        eventually(SECONDS, "the cluster is healthy", || match self.run(host, &["status"]) {
+        eventually("the cluster is healthy", || match self.run(host, &["status"]) {
             status if status.code == 0 && status.json()["health"] == "ok" => Ok(()),
             _ => Err(self.run(host, &["health"]).stdout),
         });
@@ -183,7 +182,7 @@ impl Site {
 
     fn spawn_participant(&mut self, host: usize, first: usize) {
         let mut printed = String::new();
-        eventually(SECONDS, "the first host prints the command for the others", || {
+        eventually("the first host prints the command for the others", || {
             let text = self.text(&format!("err{first}"));
             let rest = text.split_once("  xsan cluster recover ").and_then(|(_, rest)| rest.split_once('\n'));
             printed = rest.ok_or(text.clone())?.0.to_owned();
@@ -193,7 +192,7 @@ impl Site {
     }
 
     fn wait_for_stderr(&self, host: usize, words: &str) {
-        eventually(SECONDS, words, || match self.text(&format!("err{host}")) {
+        eventually(words, || match self.text(&format!("err{host}")) {
             text if text.contains(words) => Ok(()),
             text => Err(text),
         });
@@ -205,7 +204,7 @@ impl Site {
         for &host in &hosts[1..] {
             self.spawn_participant(host, hosts[0]);
         }
-        eventually(SECONDS, "the recovery ends", || {
+        eventually("the recovery ends", || {
             let runs = self.commands.iter_mut().any(|command| matches!(command.try_wait(), Ok(None)));
             if runs { Err(self.text(&format!("err{}", hosts[0]))) } else { Ok(()) }
         });
@@ -226,15 +225,15 @@ impl Site {
 
     async fn check(&self, host: usize) {
         self.unfence(host, "v");
-        drop(within(SECONDS, "the takeover", connect(&self.dir(host), "v")).await.expect("opened"));
+        drop(within("the takeover", connect(&self.dir(host), "v")).await.expect("opened"));
         self.unfence(host, "v");
-        let mut guest = within(SECONDS, "the volume opens", connect(&self.dir(host), "v")).await.expect("opened");
+        let mut guest = within("the volume opens", connect(&self.dir(host), "v")).await.expect("opened");
         read_all_back(&mut guest, &self.ledger, "after the recovery").await;
     }
 
     async fn read(&self, host: usize, export: &str) -> Vec<u8> {
-        let mut guest = within(SECONDS, "the export opens", connect(&self.dir(host), export)).await.expect("opened");
-        within(SECONDS, "a read", guest.read(0, VOLUME_BYTES)).await.expect("read")
+        let mut guest = within("the export opens", connect(&self.dir(host), export)).await.expect("opened");
+        within("a read", guest.read(0, VOLUME_BYTES)).await.expect("read")
     }
 
     /// Takes a snapshot, and returns what the volume holds.
@@ -352,7 +351,7 @@ async fn a_stale_survivor_restores_the_majority_with_what_the_data_disks_know() 
     site.kill(&[1, 2]);
     site.lose_directories(&[1, 2]);
     site.spawn(3);
-    eventually(SECONDS, "health names the way out", || match site.run(3, &["health"]).stdout {
+    eventually("health names the way out", || match site.run(3, &["health"]).stdout {
         health if health.contains("METADATA_SILENT") && health.contains("xsan cluster recover --dry-run") => Ok(()),
         health => Err(health),
     });
@@ -401,7 +400,7 @@ async fn a_volume_that_is_newer_than_all_metadata_is_held_and_can_be_salvaged() 
         site.ok(host, &["device", "add", &aside(&site, host)]);
     }
     site.unfence(1, "v");
-    assert!(within(SECONDS, "a refusal", connect(&site.dir(1), "v")).await.is_err(), "the older state is not served");
+    assert!(within("a refusal", connect(&site.dir(1), "v")).await.is_err(), "the older state is not served");
     assert_refused(&site.run(1, &["volume", "clear-suspect", "v"]), "--accept-data-loss");
     assert!(site.run(1, &["health"]).stdout.contains("xsan volume salvage v v-salvaged"));
     let salvaged = site.run(1, &["volume", "salvage", "v", "v-salvaged"]);
@@ -420,7 +419,7 @@ async fn an_old_member_that_returns_is_fenced_and_rejoins_with_its_disk() {
     site.write(2).await;
 
     site.spawn(3);
-    eventually(SECONDS, "the old member stops", || match site.daemons.get_mut(&3).expect("started").try_wait() {
+    eventually("the old member stops", || match site.daemons.get_mut(&3).expect("started").try_wait() {
         Ok(Some(_)) => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -472,13 +471,13 @@ async fn every_write_and_every_snapshot_survives_the_loss_of_all_node_directorie
         let (ledger, budget) = (Arc::clone(&site.ledger), Arc::clone(&budget));
         tokio::spawn(Writer { dir: site.dir(2), volume: "v".into(), ledger, random: site.random.fork(), budget }.run())
     });
-    eventually(SECONDS, "segments are sealed under load", || match u64::MAX - budget.load(Ordering::Relaxed) {
+    eventually("segments are sealed under load", || match u64::MAX - budget.load(Ordering::Relaxed) {
         written if written > 24 << 20 => Ok(()),
         written => Err(format!("{written} bytes")),
     });
     site.kill(&[1, 2, 3]);
     for writer in writers {
-        assert!(within(SECONDS, "writers end", writer).await.expect("no wrong read").1.is_err());
+        assert!(within("writers end", writer).await.expect("no wrong read").1.is_err());
     }
     site.lose_directories(&[1, 2, 3]);
 
@@ -576,7 +575,7 @@ async fn hosts_that_all_have_new_addresses_find_each_other_and_keep_their_certif
     let identity = site.text("h2/identity.json");
     assert_eq!(site.recover(&[1, 2, 3], &[]), Value::Null, "there is no plan");
     site.start(&[1, 2, 3]);
-    eventually(SECONDS, "the metadata has the addresses", || {
+    eventually("the metadata has the addresses", || {
         let left = (1..=3).find(|host| site.dir(*host).join("new-addresses.json").exists());
         left.map_or(Ok(()), |host| Err(format!("h{host} still has its list")))
     });

@@ -169,7 +169,7 @@ fn metrics_of_replication() -> BTreeMap<String, Metric> {
     crate::replication::pair(&east, &west);
     east.ok(1, &["volume", "create", "vm1", "--size", "4MiB"]);
     east.ok(1, &["replication", "create", "vm1", "--to", "west", "--volume", "vm1"]);
-    eventually(60, "a recovery point", || {
+    eventually("a recovery point", || {
         metrics = scrape(&east.dir(1));
         metrics.retain(|name, _| name.starts_with("xsan_replication_"));
         (metrics.len() >= 3).then_some(()).ok_or_else(|| format!("{:?}", metrics.keys()))
@@ -219,7 +219,7 @@ async fn the_page_of_metrics_is_current() {
     let lines = daemon_lines();
     let in_source: Vec<&str> = quoted_words(&lines).filter(|word| word.starts_with("xsan_")).collect();
     let mut metrics = BTreeMap::new();
-    eventually(30, "every metric is reported", || {
+    eventually("every metric is reported", || {
         metrics = scrape(&cluster.dir());
         metrics.extend(of_replication.clone());
         // The counters of a pool, and those of its bucket, are registered all at once.

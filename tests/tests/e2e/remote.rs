@@ -17,8 +17,8 @@ pub fn enable_https(hosts: &mut Hosts) -> String {
     let mut settings = std::fs::File::options().append(true).open(hosts.dir(2).join("xsan.toml")).expect("opened");
     writeln!(settings, "admin_listen = \"{address}\"").expect("written");
     hosts.restart(2);
-    eventually(60, "n2 listens", || TcpStream::connect(&address).map(drop).map_err(|error| error.to_string()));
-    hosts.wait_until_whole(2, 60);
+    eventually("n2 listens", || TcpStream::connect(&address).map(drop).map_err(|error| error.to_string()));
+    hosts.wait_until_whole(2);
     address
 }
 
@@ -55,7 +55,7 @@ fn a_remote_command_line_has_the_rights_of_its_token() {
     }
     assert_eq!(hosts.state(2, 1), "up");
     drop(stalled);
-    hosts.wait_until_whole(2, 60);
+    hosts.wait_until_whole(2);
 
     // A revocation through another host stops the very next change.
     hosts.ok(3, &["api-token", "revoke", &operator]);

@@ -8,8 +8,6 @@ use xsan_tests::cluster::outcome;
 use xsan_tests::tools::{name, skipped, succeed, tool};
 use xsan_tests::{Hosts, eventually};
 
-const SECONDS: u64 = 90;
-
 fn data() -> Vec<u8> {
     (0..1 << 16).flat_map(|line: u32| format!("line {line:>10} ").into_bytes()).collect()
 }
@@ -35,8 +33,8 @@ fn roles(hosts: &Hosts, at: usize) -> Vec<Value> {
 }
 
 fn wait_for_voters(hosts: &Hosts, at: usize) {
-    hosts.wait_until_whole(at, SECONDS);
-    eventually(SECONDS, "three replicas vote", || match roles(hosts, at) {
+    hosts.wait_until_whole(at);
+    eventually("three replicas vote", || match roles(hosts, at) {
         roles if roles.iter().all(|role| role == "voter" || role == "leader") => Ok(()),
         roles => Err(format!("{roles:?}")),
     });
@@ -59,7 +57,7 @@ fn damage_and_repair(hosts: &mut Hosts, node: usize, damage: impl FnOnce(&Path))
     hosts.kill(node);
     damage(&hosts.dir(node).join("meta"));
     hosts.restart(node);
-    eventually(SECONDS, "the replica has a new id", || match replica_id(hosts, node) {
+    eventually("the replica has a new id", || match replica_id(hosts, node) {
         new if new.is_some() && new != old => Ok(()),
         _ => Err(format!("n{node} runs: {}", hosts.runs(node))),
     });
@@ -157,7 +155,7 @@ async fn a_system_disk_that_fills_up_is_named_on_every_host() {
         Err(reason) => return skipped(&format!("no file system can be mounted: {reason}")),
     };
     hosts.restart(3);
-    hosts.wait_until_whole(3, SECONDS);
+    hosts.wait_until_whole(3);
     let assert_named = |code, severity| {
         for at in 1..=3 {
             let problem = hosts.wait_for_problem(at, code, &[&format!(r#""severity":"{severity}""#)]);
@@ -167,7 +165,7 @@ async fn a_system_disk_that_fills_up_is_named_on_every_host() {
     disk.fill(2 << 20);
     assert_named("SYSTEM_DISK_LOW", "warning");
     disk.fill(0);
-    eventually(SECONDS, "its vote is not counted on", || match hosts.run(1, &["what-if", "--lose", "n2"]).stdout {
+    eventually("its vote is not counted on", || match hosts.run(1, &["what-if", "--lose", "n2"]).stdout {
         outcome if outcome.contains("quorum") => Ok(()),
         outcome => Err(outcome),
     });
@@ -180,7 +178,7 @@ async fn a_system_disk_that_fills_up_is_named_on_every_host() {
     assert!(!own.contains("too few"), "{own}");
     assert_data(&hosts, 3).await;
     std::fs::remove_file(hosts.dir(3).join("fill")).expect("removed");
-    hosts.wait_until_whole(3, SECONDS);
+    hosts.wait_until_whole(3);
     assert_data(&hosts, 3).await;
 }
 
@@ -204,7 +202,7 @@ fn a_single_host_with_a_damaged_replica_names_the_recovery_and_changes_nothing()
     change(&snapshot, |bytes| bytes[60] ^= 0xff);
     let damaged = std::fs::read(&snapshot).expect("the snapshot");
     hosts.restart(1);
-    eventually(SECONDS, "the daemon exits and names the command", || {
+    eventually("the daemon exits and names the command", || {
         let log = std::fs::read_to_string(hosts.dir(1).join("xsan.log")).expect("its log");
         if log.contains("xsan cluster recover") && !hosts.runs(1) { Ok(()) } else { Err(log) }
     });
@@ -253,7 +251,7 @@ mod soak {
             Err(reason) => return skipped(&format!("no file system can be mounted: {reason}")),
         };
         hosts.restart(3);
-        hosts.wait_until_whole(3, SECONDS);
+        hosts.wait_until_whole(3);
         succeed("fsfreeze", &["--freeze", &name(&dir)]);
         let frozen = Frozen(name(&dir));
         hosts.ok(3, &["volume", "create", "new", "--size", "16MiB"]);
@@ -265,9 +263,7 @@ mod soak {
         hosts.wait_for_problem(1, "DEVICE_INDEX_FAILED", &[r#""severity":"warning""#]);
         assert_data(&hosts, 3).await;
         drop(frozen);
-        hosts.wait_until_whole(3, SECONDS);
-        eventually(SECONDS, "its socket", || {
-            dir.join("virtio/by-name/new").metadata().map(drop).map_err(|it| it.to_string())
-        });
+        hosts.wait_until_whole(3);
+        eventually("its socket", || dir.join("virtio/by-name/new").metadata().map(drop).map_err(|it| it.to_string()));
     }
 }

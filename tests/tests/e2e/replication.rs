@@ -32,7 +32,7 @@ fn io(site: &Hosts, export: &str, command: &str) -> Result<(), String> {
 
 fn group_until(site: &Hosts, what: &str, test: impl Fn(&Value) -> bool) -> Value {
     let mut group = Value::Null;
-    eventually(90, what, || {
+    eventually(what, || {
         let outcome = run(site, "replication show db");
         group = if outcome.code == 0 { outcome.json() } else { Value::Null };
         test(&group).then_some(()).ok_or(format!("{outcome:?}"))
@@ -43,7 +43,7 @@ fn group_until(site: &Hosts, what: &str, test: impl Fn(&Value) -> bool) -> Value
 /// Waits until the newest recovery point passes a read, and returns its name.
 fn arrives(site: &Hosts, volume: &str, read: &str) -> String {
     let mut point = String::new();
-    eventually(90, read, || {
+    eventually(read, || {
         let group = group_until(site, "a recovery point", |group| group["points"][0].is_object());
         point = group["points"].as_array().and_then(|all| all.last()?["name"].as_str()).unwrap_or_default().into();
         io(site, &format!("{volume}@{point}"), read)
@@ -62,7 +62,7 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     let (mut east, west) = (Hosts::started(3), Hosts::started(3));
     let expired =
         ok(&east, "replication invite west --valid-for 1s")["invitation"].as_str().expect("a text").to_owned();
-    eventually(30, "the invitation expires", || {
+    eventually("the invitation expires", || {
         let outcome = run(&west, &format!("replication accept east {expired}"));
         outcome.stderr.contains("has expired").then_some(()).ok_or(format!("{outcome:?}"))
     });
@@ -186,7 +186,7 @@ fn start_libvirt(site: &mut Hosts) {
     let path = format!("{}:/usr/bin:/bin", site.dir(1).with_extension("bin").display());
     site.kill(2);
     site.restart_with(2, "PATH", path.as_ref());
-    site.wait_until_whole(1, 60);
+    site.wait_until_whole(1);
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     assert!(definition.contains("web1") && definition.contains(&tools::name(&west.dir(1))), "{definition}");
 
     // A failure that the first site has not seen to end would outlast the connection.
-    eventually(90, "the first site learns that the key has arrived", || match east.status(1)["problems"].to_string() {
+    eventually("the first site learns that the key has arrived", || match east.status(1)["problems"].to_string() {
         problems if problems.contains("REPLICATION_FAILED") => Err(problems),
         _ => Ok(()),
     });
@@ -264,7 +264,7 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     ok(&east, "replication set db --warn-after 2s");
     east.wait_for_problem(1, "REPLICATION_LATE", &["cannot reach site west"]);
     ok(&east, "replication set db --warn-after 1h");
-    eventually(120, "an overwrite that needs the space of the hold", || io(&east, "sys", "write -P 2 0 600M"));
+    eventually("an overwrite that needs the space of the hold", || io(&east, "sys", "write -P 2 0 600M"));
     assert_eq!(ok(&east, "replication show db")["points"], json!([]));
     west.start();
     arrives(&west, "sys", "read -P 2 599M 1M");
@@ -292,7 +292,7 @@ async fn cold_data_of_a_moving_guest_arrives_and_a_full_replica_resumes() {
     let (bucket, pool) = (east.dir(1).with_file_name("bucket"), ok(&east, "volume stat vm")["pool"].take());
     std::fs::create_dir(&bucket).expect("a directory");
     ok(&east, &format!("pool set {} --tier {} --cold-after 1s", pool.as_str().expect("a name"), bucket.display()));
-    eventually(90, "the data is cold", || {
+    eventually("the data is cold", || {
         let tier = ok(&east, "tier status");
         (tier[0]["live_bytes"].as_u64() >= Some(8 << 20)).then_some(()).ok_or(tier.to_string())
     });
@@ -306,7 +306,7 @@ async fn cold_data_of_a_moving_guest_arrives_and_a_full_replica_resumes() {
         write(node, &content[..4096]).await;
     }
     ok(&west, "replication peer set east --limit 1GiB");
-    eventually(90, "the last write arrives", || has(&content));
+    eventually("the last write arrives", || has(&content));
 
     ok(&west, "volume create filler --size 1GiB");
     assert!(io(&west, "filler", "write 0 512M").is_err_and(|text| text.contains("No space")));
@@ -315,13 +315,13 @@ async fn cold_data_of_a_moving_guest_arrives_and_a_full_replica_resumes() {
     has_error(&west, "the pool of the replica is too full");
     has(&content).expect("the last point is intact");
     ok(&west, "volume delete filler --yes --now");
-    eventually(90, "the transfer resumes", || has(&changed));
+    eventually("the transfer resumes", || has(&changed));
 
     // A reservation fills a pool without any data.
     group_until(&west, "no error", |group| group["error"].is_null());
     let (pool, mut count) = (ok(&west, "volume stat vm")["pool"].take(), 0_usize);
     // The space of the filler may still be returning, and a transfer may pass before the next check.
-    eventually(90, "the replica refuses a change", || {
+    eventually("the replica refuses a change", || {
         let free = ok(&west, &format!("pool stat {}", pool.as_str().expect("a name")))["free_bytes"].as_u64();
         if let mib @ 8.. = free.ok_or("a host has not reported its space")? >> 20 {
             let command = format!("volume create r{count} --size {}MiB --space-reservation 100", mib * 97 / 100);

@@ -10,7 +10,7 @@ use xsan_tests::{Hosts, eventually};
 
 /// Waits until n1 reports a problem of n2 with this code and these words.
 fn assert_reported(hosts: &Hosts, code: &str, words: &str) {
-    eventually(60, words, || {
+    eventually(words, || {
         let problems = hosts.status(1)["problems"].clone();
         let is_wanted =
             |it: &serde_json::Value| it["code"] == code && it["subject"] == "n2" && it.to_string().contains(words);
@@ -79,7 +79,7 @@ async fn health_predicts_a_failed_start_and_a_bad_certificate_stops_only_https()
     }
     std::fs::write(&key, KeyPair::generate().expect("a key").serialize_pem()).expect("written");
     assert_reported(&hosts, "CERTIFICATE_INVALID", "are not a certificate and its key");
-    eventually(60, "maintenance warns of the certificate", || {
+    eventually("maintenance warns of the certificate", || {
         let outcome = hosts.run(1, &["node", "maintenance", "n2", "--for", "10m"]);
         if outcome.stderr.contains("HTTPS is down or will be") { Ok(()) } else { Err(format!("{outcome:?}")) }
     });
@@ -89,7 +89,7 @@ async fn health_predicts_a_failed_start_and_a_bad_certificate_stops_only_https()
     assert_reported(&hosts, "CERTIFICATE_INVALID", "are not a certificate and its key");
 
     let certificate = issue(&dir, -1, 99);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let token = hosts.ok(2, &["api-token", "create", "a", "--role", "viewer"]);
     let client = Client::https(OsRuntime::current(), &format!("https://{address}"), &certificate).expect("a client");
     let client = client.with_token(token["token"].as_str().expect("a token"));
@@ -98,5 +98,5 @@ async fn health_predicts_a_failed_start_and_a_bad_certificate_stops_only_https()
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    xsan_tests::within(60, "HTTPS works without another restart", served).await;
+    xsan_tests::within("HTTPS works without another restart", served).await;
 }

@@ -37,7 +37,7 @@ fn n4(hosts: &Hosts) -> Value {
 }
 
 fn wait_until_n4_is_rebuilt(hosts: &Hosts) {
-    eventually(240, "what n4 held is on the others", || match &n4(hosts)["rebuild"] {
+    eventually("what n4 held is on the others", || match &n4(hosts)["rebuild"] {
         rebuild if *rebuild == json!({ "state": "done" }) => Ok(()),
         rebuild => Err(rebuild.to_string()),
     });
@@ -45,7 +45,7 @@ fn wait_until_n4_is_rebuilt(hosts: &Hosts) {
 
 /// `before`: the status while all four had their share.
 fn wait_until_n4_has_its_share(hosts: &Hosts, before: &Value) {
-    eventually(240, "n4 has its share again", || match hosts.status(1) {
+    eventually("n4 has its share again", || match hosts.status(1) {
         now if now["jobs"] == json!([]) && now["pools"][0]["raw_bytes"] == before["pools"][0]["raw_bytes"] => Ok(()),
         now => Err(now["jobs"].to_string()),
     });
@@ -57,7 +57,7 @@ async fn a_host_that_returns_after_its_rebuild_is_not_sent_what_it_still_has() {
     fill(&hosts, 192 * MIB, 7).await;
     // All is sealed then.
     hosts.ok(2, &["volume", "attach", "vm1"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let (status, before) = (hosts.status(1), n4(&hosts)["devices"][0].clone());
     // Frozen: a process that starts frees nothing at first anyway.
     hosts.signal(4, "STOP");
@@ -77,7 +77,7 @@ async fn a_host_that_returns_full_of_garbage_of_idle_volumes_gets_its_share() {
     // More than half of each device.
     let (mut hosts, bytes) = (hosts_with_volume("384MiB"), 520 * MIB);
     fill(&hosts, bytes, 1).await;
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let status = hosts.status(1);
     hosts.kill(4);
     wait_until_n4_is_rebuilt(&hosts);
@@ -86,7 +86,7 @@ async fn a_host_that_returns_full_of_garbage_of_idle_volumes_gets_its_share() {
     hosts.signal(1, "TERM");
     hosts.reap(1);
     hosts.restart(1);
-    eventually(60, "nobody needs to look after the volume", || match hosts.run(2, &["volume", "list"]) {
+    eventually("nobody needs to look after the volume", || match hosts.run(2, &["volume", "list"]) {
         told if told.code == 0 && told.json()[0]["redundancy"] == "whole" => Ok(()),
         told => Err(told.stdout),
     });
@@ -105,12 +105,12 @@ async fn deleted_data_on_a_returning_host_does_not_make_the_pool_look_full() {
     hosts.kill(3);
     hosts.connect(1, "vm1").await.expect("served").command(command::TRIM, 0, 128 * MIB, 0).await.expect("a trim");
     fill(&hosts, 48 * MIB, 2).await;
-    eventually(60, "the trim is counted", || match &hosts.status(1)["pools"][0] {
+    eventually("the trim is counted", || match &hosts.status(1)["pools"][0] {
         pool if pool["live_bytes"] == 48 * MIB => Ok(()),
         pool => Err(pool.to_string()),
     });
     hosts.restart(3);
-    eventually(120, "the volume is repaired", || {
+    eventually("the volume is repaired", || {
         let status = hosts.status(1);
         assert!(!status["problems"].to_string().contains("POOL_FULL"), "{}", status["reasons"]);
         if status["volumes"][0]["redundancy"] == "whole" { Ok(()) } else { Err(status["reasons"].to_string()) }
@@ -126,7 +126,7 @@ async fn a_host_that_is_away_while_another_returns_is_not_called_rebuilt() {
     hosts.ok(1, &["pool", "set", "narrow", "--rebuild-after", "1h"]);
     hosts.kill(3);
     hosts.restart(4);
-    eventually(90, "the move back waits for n3", || {
+    eventually("the move back waits for n3", || {
         let jobs = hosts.status(1)["jobs"].clone();
         let of_n3 = |job: &&Value| job["subject"].as_str().is_some_and(|subject| subject.ends_with(" of n3"));
         match jobs.as_array().and_then(|jobs| jobs.iter().find(of_n3)) {
@@ -153,13 +153,13 @@ async fn a_drain_that_waits_for_paused_moves_is_a_job_that_can_be_watched_to_its
 async fn a_move_to_a_new_disk_waits_for_a_lost_host_no_longer_than_a_rebuild_would() {
     let mut hosts = hosts_with_volume("256MiB");
     fill(&hosts, 64 * MIB, 7).await;
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let raw_bytes = hosts.status(1)["pools"][0]["raw_bytes"].as_u64();
     // So that no rebuild ends the move.
     hosts.ok(1, &["node", "maintenance", "n4", "--for", "1h"]);
     hosts.kill(4);
     add_disk(&hosts, 1);
-    eventually(120, "the move has ended", || match hosts.status(1) {
+    eventually("the move has ended", || match hosts.status(1) {
         now if now["moves"] == json!([]) && now["pools"][0]["raw_bytes"].as_u64() > raw_bytes => Ok(()),
         now => Err(format!("{} {}", now["jobs"], now["pools"][0])),
     });
@@ -173,16 +173,16 @@ async fn a_disk_that_cannot_be_read_is_noticed_and_rebuilt_though_nobody_uses_it
     fill(&hosts, 64 * MIB, 7).await;
     // All is sealed then.
     hosts.ok(2, &["volume", "attach", "vm1"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.ok(1, &["job", "pause", "moves"]);
     std::fs::write(hosts.dir(4).join("device.img"), []).expect("cut off");
-    eventually(60, "the pool does not count on it", || match &hosts.status(1)["pools"][0] {
+    eventually("the pool does not count on it", || match &hosts.status(1)["pools"][0] {
         pool if pool["state"] == "without a disk of n4" && pool["survives"] == 0 => Ok(()),
         pool => Err(pool.to_string()),
     });
     assert_eq!(hosts.run(1, &["what-if", "--lose", "n3"]).json()["survives"], false);
     hosts.ok(1, &["job", "resume", "moves"]);
-    eventually(180, "another host may be lost", || match hosts.run(1, &["what-if", "--lose", "n3"]) {
+    eventually("another host may be lost", || match hosts.run(1, &["what-if", "--lose", "n3"]) {
         told if told.json()["survives"] == true => Ok(()),
         told => Err(format!("{} {}", told.stdout, hosts.status(1)["jobs"])),
     });
@@ -197,14 +197,14 @@ fn a_disk_without_superblocks_is_counted_on_when_they_are_back_and_not_when_they
     let has_failed = || hosts.run(3, &["health"]).stdout.contains("DEVICE_FAILED");
     let mut damage = || {
         let damage = [0, 64 << 10].map(|copy| Damage::flip(&disk, copy..copy + 4096, 1, &mut random));
-        eventually(60, "health tells of it", || has_failed().then_some(()).ok_or_else(String::new));
+        eventually("health tells of it", || has_failed().then_some(()).ok_or_else(String::new));
         damage
     };
     damage().into_iter().for_each(Damage::undo);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     damage();
     hosts.ok(3, &["scrub", "start"]);
-    eventually(60, "the probe finds the new ones", || {
+    eventually("the probe finds the new ones", || {
         let log = std::fs::read_to_string(hosts.dir(3).join("xsan.log")).expect("its log");
         if log.matches("the superblock is readable again").count() == 2 { Ok(()) } else { Err(log) }
     });
@@ -220,7 +220,7 @@ async fn a_disk_that_was_given_up_is_told_of_as_such() {
     std::fs::rename(hosts.dir(4).join("device.img"), &aside).expect("put aside");
     hosts.restart(4);
     let health_says = |words: &str| {
-        eventually(60, words, || match hosts.run(4, &["health"]).stdout {
+        eventually(words, || match hosts.run(4, &["health"]).stdout {
             told if told.contains(words) && !told.contains("NODE_") => Ok(()),
             told => Err(told),
         });
@@ -237,7 +237,7 @@ async fn a_disk_that_was_given_up_is_told_of_as_such() {
         .await
         .expect("started");
     health_says(&format!("job {} is removing it", started.job.expect("moves are paused").id));
-    eventually(60, "the job says why it waits", || match hosts.ok(1, &["job", "history"]).to_string() {
+    eventually("the job says why it waits", || match hosts.ok(1, &["job", "history"]).to_string() {
         jobs if jobs.contains("is paused") => Ok(()),
         jobs => Err(jobs),
     });
@@ -262,7 +262,7 @@ async fn fill_up_and_resume(hosts: &Hosts) {
         }
     });
     tokio::task::block_in_place(|| {
-        eventually(120, "a write waits for n4 or is refused", || match hosts.run(1, &["health"]).stdout {
+        eventually("a write waits for n4 or is refused", || match hosts.run(1, &["health"]).stdout {
             told if writes.is_finished() || told.contains("WRITES_WAIT_FOR_REDUNDANCY") => Ok(()),
             told => Err(told),
         });
@@ -277,7 +277,7 @@ async fn a_drained_host_is_named_when_room_is_short() {
     hosts.ok(1, &["node", "drain", "n4"]);
     assert!(!hosts.run(1, &["health"]).stdout.contains("NODE_DRAINED"));
     fill(&hosts, 370 * MIB, 7).await;
-    eventually(60, "health names it", || match hosts.run(1, &["health"]).stdout {
+    eventually("health names it", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("xsan node drain n4 --cancel") => Ok(()),
         told => Err(told),
     });
@@ -287,21 +287,21 @@ async fn a_drained_host_is_named_when_room_is_short() {
 async fn a_rebuild_that_lacks_room_says_so_and_goes_on_with_new_disks() {
     let mut hosts = hosts_with_volume("256MiB");
     fill(&hosts, BEFORE, 7).await;
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.ok(1, &["job", "pause", "moves"]);
     hosts.ok(1, &["node", "drain", "n4", "--no-wait"]);
     hosts.kill(4);
     fill_up_and_resume(&hosts).await;
-    eventually(120, "the rebuild says why it waits", || match hosts.run(1, &["health"]).stdout {
+    eventually("the rebuild says why it waits", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("the destination is full") && told.contains("add a host") => Ok(()),
         told => Err(told),
     });
-    eventually(60, "NODE_DOWN says that the rebuild waits", || match hosts.run(1, &["health"]).stdout {
+    eventually("NODE_DOWN says that the rebuild waits", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("the rebuild is waiting") && !told.contains("node drain n4") => Ok(()),
         told => Err(told),
     });
     (1..=3).for_each(|node| add_disk(&hosts, node));
-    eventually(240, "all is whole, and there is room again", || match hosts.status(1) {
+    eventually("all is whole, and there is room again", || match hosts.status(1) {
         now if now["volumes"][0]["redundancy"] == "whole"
             && now["pools"][0]["free_bytes"].as_u64() > Some(64 * MIB) =>
         {
@@ -346,18 +346,15 @@ async fn a_disk_that_rejected_writes_for_a_while_returns_without_a_restart() {
         return xsan_tests::tools::skipped("chattr +i has no effect here");
     };
     fill(&hosts, 16 * MIB, 7).await;
-    eventually(60, "the disk has failed", || match hosts.run(1, &["health"]).stdout {
-        health if health.contains("DEVICE_FAILED") => Ok(()),
-        health => Err(health),
-    });
+    hosts.wait_for_problem(1, "DEVICE_FAILED", &[]);
     let refused = hosts.run(3, &["device", "add", &disk.display().to_string()]);
     assert!(refused.stderr.contains("cannot be reopened yet"), "{refused:?}");
     drop(fault);
-    eventually(120, "the disk is served", || match hosts.run(1, &["health"]).stdout {
+    eventually("the disk is served", || match hosts.run(1, &["health"]).stdout {
         health if health.contains("DEVICE_FAILED") || health.contains("DEVICE_MISSING") => Err(health),
         _ => Ok(()),
     });
-    hosts.wait_until_whole(1, 120);
+    hosts.wait_until_whole(1);
     hosts.kill(2);
     expect(&hosts, 16 * MIB, 7).await;
 }
@@ -373,7 +370,7 @@ mod soak {
         fill(&hosts, 256 * MIB, 7).await;
         // All is sealed then.
         hosts.ok(2, &["volume", "attach", "vm1"]);
-        hosts.wait_until_whole(1, 60);
+        hosts.wait_until_whole(1);
         let area = 384 * MIB - hosts.ok(1, &["node", "show", "n1"])["capacity"].as_u64().expect("a number");
         Damage::flip(&hosts.dir(1).join("device.img"), area..u64::MAX, 600, &mut Random::of_test());
         // Of each damaged shard of n1 whether it was mended. No scrub is due.
@@ -382,12 +379,9 @@ mod soak {
             damage.as_array().into_iter().flatten().map(|one| one["left"].is_null()).collect()
         };
         hosts.kill(4);
-        eventually(120, "the damage is told", || match hosts.run(1, &["health"]).stdout {
-            told if told.contains("DATA_DAMAGED") => Ok(()),
-            told => Err(told),
-        });
+        hosts.wait_for_problem(1, "DATA_DAMAGED", &[]);
         hosts.restart(4);
-        eventually(180, "it is mended", || match mended(&hosts) {
+        eventually("it is mended", || match mended(&hosts) {
             mended if !mended.is_empty() && !mended.contains(&false) => Ok(()),
             mended => Err(format!("{mended:?}")),
         });
@@ -402,14 +396,14 @@ mod soak {
         fill(&hosts, 256 * MIB, 7).await;
         // All is sealed then.
         hosts.ok(2, &["volume", "attach", "vm1"]);
-        hosts.wait_until_whole(1, 60);
+        hosts.wait_until_whole(1);
         hosts.ok(1, &["job", "pause", "moves"]);
         let lost = [3, 4].map(|node| {
             hosts.kill(node);
             std::fs::remove_file(hosts.dir(node).join("device.img")).expect("lost");
             hosts.restart(node);
             let mut device = String::new();
-            eventually(60, "it runs without its disk", || {
+            eventually("it runs without its disk", || {
                 let told = hosts.ok(1, &["node", "show", &format!("n{node}")]);
                 told["device"].as_str().expect("an id").clone_into(&mut device);
                 if told["state"] == "up" && told["devices"][0]["missing"] == true {
@@ -425,13 +419,13 @@ mod soak {
             hosts.ok(1, &["device", "remove", device, "--accept-data-loss", "--no-wait"]);
         }
         hosts.ok(1, &["job", "resume", "moves"]);
-        eventually(180, "the pool has forgotten them", || match hosts.status(1) {
+        eventually("the pool has forgotten them", || match hosts.status(1) {
             now if now["pools"][0]["away"] == json!([]) && now["volumes"][0]["redundancy"] == "lost" => Ok(()),
             now => Err(now["reasons"].to_string()),
         });
         hosts.ok(1, &["volume", "create", "vm2", "--size", "16MiB", "--pool", "narrow"]);
         hosts.connect(1, "vm2").await.expect("served").write(0, &[7; 4096], 0).await.expect("a write");
-        eventually(60, "another volume is whole", || match &hosts.status(1)["volumes"] {
+        eventually("another volume is whole", || match &hosts.status(1)["volumes"] {
             volumes if volumes[0]["redundancy"] == "lost" && volumes[1]["redundancy"] == "whole" => Ok(()),
             volumes => Err(volumes.to_string()),
         });
@@ -442,27 +436,27 @@ mod soak {
     async fn a_rebuild_that_lacks_room_turns_back_when_its_host_returns() {
         let mut hosts = hosts_with_volume("256MiB");
         fill(&hosts, BEFORE, 7).await;
-        hosts.wait_until_whole(1, 60);
+        hosts.wait_until_whole(1);
         let raw_bytes = hosts.status(1)["pools"][0]["raw_bytes"].clone();
         hosts.kill(4);
-        eventually(90, "n4 is set aside", || match n4(&hosts) {
+        eventually("n4 is set aside", || match n4(&hosts) {
             told if told["devices"][0]["state"] != "in" => Ok(()),
             told => Err(told["rebuild"].to_string()),
         });
         // Within the two seconds before the rebuild is planned. On a machine too slow for that it finds room.
         hosts.ok(1, &["job", "pause", "moves"]);
         fill_up_and_resume(&hosts).await;
-        eventually(90, "the rebuild is planned", || match hosts.status(1) {
+        eventually("the rebuild is planned", || match hosts.status(1) {
             now if now["moves"] != json!([]) || n4(&hosts)["rebuild"]["state"] == "done" => Ok(()),
             now => Err(now["jobs"].to_string()),
         });
         hosts.restart(4);
-        eventually(180, "n4 has its share, and no data moves", || match hosts.status(1) {
+        eventually("n4 has its share, and no data moves", || match hosts.status(1) {
             now if now["moves"] == json!([]) && now["pools"][0]["raw_bytes"] == raw_bytes => Ok(()),
             now => Err(now["jobs"].to_string()),
         });
         // In the full pool, new data may have no stand-ins.
-        eventually(180, "the volume is repaired", || match &hosts.status(1)["volumes"][0] {
+        eventually("the volume is repaired", || match &hosts.status(1)["volumes"][0] {
             volume if volume["redundancy"] == "whole" => Ok(()),
             volume => Err(volume.to_string()),
         });

@@ -53,7 +53,7 @@ fn every_link_redirect_and_cookie_of_the_console_stays_below_the_path() {
     let cluster = Cluster::started();
     cluster.create_volume("vm1", "16MiB");
     let link = || cluster.log().lines().find_map(|line| Some(line.trim().strip_prefix("console ")?.trim().to_owned()));
-    eventually(60, "the link is printed", || link().map(drop).ok_or_else(|| cluster.log()));
+    eventually("the link is printed", || link().map(drop).ok_or_else(|| cluster.log()));
     let link = link().expect("printed");
     let (address, login) = link.trim_start_matches("http://").split_once('/').expect("a URL");
     let get = |path: &str, cookie: &str| {

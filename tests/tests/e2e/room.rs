@@ -77,7 +77,7 @@ fn problems(cluster: &Cluster) -> Vec<String> {
 }
 
 async fn refusal(guest: &mut Guest, at: u64) -> Option<u32> {
-    let answer = within(60, "a write is answered", guest.write(at, &vec![8; PIECE as usize], 0)).await;
+    let answer = within("a write is answered", guest.write(at, &vec![8; PIECE as usize], 0)).await;
     answer.err().map(|error| error.errno().expect("an answer"))
 }
 
@@ -89,11 +89,7 @@ async fn guests_cannot_fill_the_rebuild_reserve_and_a_lost_node_is_rebuilt_into_
     cluster.ok(&["pool", "create", "default", "--ec", "2+1", "--rebuild-reserve"]);
     cluster.create_volume("vm1", "1GiB");
     let pool = || cluster.ok(&["pool", "stat", "default"]);
-    eventually(
-        60,
-        "the limit is set",
-        || if pool()["limit_bytes"].is_u64() { Ok(()) } else { Err(pool().to_string()) },
-    );
+    eventually("the limit is set", || if pool()["limit_bytes"].is_u64() { Ok(()) } else { Err(pool().to_string()) });
     let (limit, usable) = (bytes(&pool(), "limit_bytes"), bytes(&pool(), "usable_bytes"));
     assert!(limit < usable / 5 * 4, "{limit} of {usable}");
 
@@ -121,7 +117,7 @@ async fn guests_cannot_fill_the_rebuild_reserve_and_a_lost_node_is_rebuilt_into_
     assert_eq!(waiting.await.expect("no panic"), None, "the trim has freed space");
 
     cluster.ok(&["node", "stop", "n4"]);
-    eventually(120, "its data is rebuilt", || match &cluster.status()["nodes"][3]["rebuild"] {
+    eventually("its data is rebuilt", || match &cluster.status()["nodes"][3]["rebuild"] {
         rebuild if rebuild["state"] == "done" => Ok(()),
         rebuild => Err(rebuild.to_string()),
     });
@@ -147,7 +143,7 @@ async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_
     on_full("wait");
     assert_eq!(cluster.ok(&["pool", "stat", "default"])["on_full"], "wait");
     let waiting = tokio::spawn(async move { (refusal(&mut guest, written).await, guest) });
-    eventually(30, "it is told that guests wait", || {
+    eventually("it is told that guests wait", || {
         if problems(&cluster).iter().any(|code| code == "VOLUME_WAITS") { Ok(()) } else { Err("not told".into()) }
     });
     let mut other = cluster.guest("vm1").await;
@@ -156,7 +152,7 @@ async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_
     // The simulator's `full_pool` shows that it still does after a long time.
     assert!(!waiting.is_finished(), "it waits on");
     other.command(command::TRIM, 0, written, 0).await.expect("a trim");
-    let (refused, mut guest) = within(30, "the write", waiting).await.expect("no panic");
+    let (refused, mut guest) = within("the write", waiting).await.expect("no panic");
     assert_eq!(refused, None, "there is room again");
 
     let waiting = tokio::spawn(async move {
@@ -168,7 +164,7 @@ async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_
             }
         }
     });
-    eventually(30, "guests wait again", || {
+    eventually("guests wait again", || {
         if problems(&cluster).iter().any(|code| code == "VOLUME_WAITS") { Ok(()) } else { Err("not told".into()) }
     });
     // A client that is killed leaves what waits behind, and the next one need not wait for that.
@@ -176,7 +172,7 @@ async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_
         cluster.create_volume("vm2", "64MiB");
         let uri = format!("nbd+unix:///vm2?socket={}", cluster.dir().join("nbd.sock").display());
         let mut killed = tool("qemu-io").args(["-f", "raw", &uri, "-c", "write 0 32M"]).spawn().expect("qemu-io");
-        eventually(30, "its write waits", || {
+        eventually("its write waits", || {
             let is_informed = |problem: &Value| problem["code"] == "VOLUME_WAITS" && problem["subject"] == "vm2";
             let told = cluster.status()["problems"].as_array().is_some_and(|problems| problems.iter().any(is_informed));
             if told { Ok(()) } else { Err("not told".into()) }
@@ -184,10 +180,10 @@ async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_
         killed.kill().and_then(|()| killed.wait()).expect("it ends");
         let next =
             tokio::task::spawn_blocking(move || succeed("qemu-io", &["-r", "-f", "raw", &uri, "-c", "read 0 4k"]));
-        within(20, "the next client", next).await.expect("it reads");
+        within("the next client", next).await.expect("it reads");
     }
     on_full("error");
-    assert_eq!(within(30, "a refusal", waiting).await.expect("no panic"), Some(ENOSPC), "it was taken back");
+    assert_eq!(within("a refusal", waiting).await.expect("no panic"), Some(ENOSPC), "it was taken back");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -231,7 +227,7 @@ async fn what_if_and_maintenance_say_beforehand_whether_overwrites_stay_protecte
     cluster.ok(&["pool", "create", "default", "--ec", "2+1"]);
     cluster.create_volume("vm1", "1GiB");
     let says = |command: &[&str], text: &str| {
-        eventually(60, text, || match cluster.run(command).stdout {
+        eventually(text, || match cluster.run(command).stdout {
             printed if printed.contains(text) => Ok(()),
             printed => Err(printed),
         });

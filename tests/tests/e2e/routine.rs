@@ -79,7 +79,7 @@ async fn a_read_only_client_follows_its_volume_and_only_a_writer_locks_a_guest_o
     hosts.ok(2, &["volume", "resize", "vm1", "--size", "16MiB", "--reconnect"]);
     for reader in [&mut reader, &mut late] {
         let disconnected = async { while reader.read(0, 4096).await.is_ok() {} };
-        xsan_tests::within(60, "the reader is disconnected, so that it sees the new size", disconnected).await;
+        xsan_tests::within("the reader is disconnected, so that it sees the new size", disconnected).await;
     }
 }
 
@@ -95,18 +95,18 @@ async fn a_tool_that_opens_a_volume_while_the_daemon_of_its_guest_is_down_yields
     // A client does not wait for a slow commit of its attachment, but later commits follow that one.
     hosts.ok(2, &["volume", "create", "other", "--size", "8MiB"]);
     hosts.kill(2);
-    eventually(60, "n2 is down", || if hosts.state(1, 2) == "down" { Ok(()) } else { Err("not yet".into()) });
+    eventually("n2 is down", || if hosts.state(1, 2) == "down" { Ok(()) } else { Err("not yet".into()) });
 
     let uri = format!("nbd+unix:///vm1?socket={}/nbd.sock", hosts.dir(1).display());
     let mut reader = tool("qemu-io");
     let mut reader =
         reader.args(["-r", "-f", "raw", &uri]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("qemu-io");
-    eventually(60, "the tool has the volume", || match hosts.run(1, &["volume", "stat", "vm1"]) {
+    eventually("the tool has the volume", || match hosts.run(1, &["volume", "stat", "vm1"]) {
         stat if stat.code == 0 && stat.json()["node"] == "n1" && stat.json()["clients"] == 1 => Ok(()),
         stat => Err(format!("{stat:?}")),
     });
     hosts.restart(2);
-    eventually(60, "n2 is up", || {
+    eventually("n2 is up", || {
         if hosts.state(2, 2) == "up" && hosts.state(1, 2) == "up" { Ok(()) } else { Err("not yet".into()) }
     });
     let mut guest = hosts.connect(2, "vm1").await.expect("the tool yields");

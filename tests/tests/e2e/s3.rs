@@ -135,7 +135,7 @@ async fn a_second_backup_of_a_volume_to_the_same_place_is_refused_until_the_firs
     let mut first = cluster.client();
     first.args(case.create()).envs(server.variables(&case.proxy)).stdin(Stdio::null()).stderr(Stdio::null());
     let mut first = first.spawn().expect("the program runs");
-    eventually(30, "the first one asks the server", || match case.proxy.met() {
+    eventually("the first one asks the server", || match case.proxy.met() {
         0 => Err("it does not".into()),
         _ => Ok(()),
     });

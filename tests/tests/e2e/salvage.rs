@@ -61,7 +61,7 @@ fn destroy_newest_index_segment(hosts: &Hosts) {
 }
 
 fn until_unused(hosts: &Hosts) {
-    eventually(30, "no volume has clients", || match hosts.status(1)["volumes"].clone() {
+    eventually("no volume has clients", || match hosts.status(1)["volumes"].clone() {
         Value::Array(volumes) if volumes.iter().all(|volume| volume["clients"] == 0) => Ok(()),
         volumes => Err(volumes.to_string()),
     });
@@ -90,7 +90,7 @@ async fn a_volume_whose_index_is_gone_is_salvaged_and_rolled_back() {
     let guest = hosts.connect(1, "v").await.expect("served");
     let reader = hosts.connect(3, "v#read-only").await.expect("admitted");
     drop(guest);
-    eventually(30, "only the reader is left", || match hosts.ok(1, &["volume", "stat", "v"]) {
+    eventually("only the reader is left", || match hosts.ok(1, &["volume", "stat", "v"]) {
         volume if volume["clients"] == 1 => Ok(()),
         volume => Err(volume.to_string()),
     });
@@ -112,7 +112,7 @@ async fn a_volume_whose_index_is_gone_is_salvaged_and_rolled_back() {
     destroy_newest_index_segment(&hosts);
     (1..=3).for_each(|node| hosts.restart(node));
     let all = json!([{ "offset": 0, "bytes": SIZE }]);
-    eventually(60, "all of it is called lost", || match hosts.run(1, &["volume", "lost", "v", "--read"]) {
+    eventually("all of it is called lost", || match hosts.run(1, &["volume", "lost", "v", "--read"]) {
         lost if lost.code == 0 && lost.json()["ranges"] == all && lost.json()["unreadable"] == all => Ok(()),
         lost => Err(format!("{lost:?}")),
     });
@@ -131,7 +131,7 @@ async fn a_volume_whose_index_is_gone_is_salvaged_and_rolled_back() {
     assert_eq!(hosts.ok(1, &["volume", "stat", "v"])["quota_bytes"], 1 << 30);
     assert!(read(&hosts, "v").await == healthy);
     let old = ["volume", "delete", "v-before-rollback-1", "--yes", "--with-snapshots", "--now"];
-    eventually(60, "the damaged volume can be deleted", || match hosts.run(1, &old) {
+    eventually("the damaged volume can be deleted", || match hosts.run(1, &old) {
         deleted if deleted.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });

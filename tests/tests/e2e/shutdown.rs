@@ -17,7 +17,7 @@ async fn write(hosts: &Hosts, volume: &str, byte: u8) -> Guest {
 async fn start_without_n3(hosts: &mut Hosts, volume: &str, byte: u8) {
     (1..=3).for_each(|node| hosts.machine(node).lose_power());
     (1..=2).for_each(|node| hosts.restart(node));
-    let mut guest = within(120, "the volume opens", hosts.connect(1, volume)).await.expect("served");
+    let mut guest = within("the volume opens", hosts.connect(1, volume)).await.expect("served");
     assert!(guest.read(0, MIB + 4096).await.expect("a read").iter().all(|read| *read == byte));
     let problems = hosts.status(1)["problems"].to_string();
     assert!(!problems.contains("VOLUME_SUSPECT"), "{problems}");
@@ -41,7 +41,7 @@ async fn hosts_start_in_any_order_after_a_cluster_shutdown_and_after_sigterm_to_
     start_without_n3(&mut hosts, "vm1", 1).await;
     assert_eq!(hosts.ok(1, &["node", "show", "n3"])["maintenance_seconds"], 3600);
     hosts.restart(3);
-    hosts.wait_until_whole(1, 120);
+    hosts.wait_until_whole(1);
 
     // The last host has no quorum to hand its volume over.
     let _guest = write(&hosts, "vm2", 2).await;

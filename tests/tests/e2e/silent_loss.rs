@@ -47,11 +47,11 @@ async fn recover_both_ways(mut hosts: Hosts) {
     hosts.reap(1);
     hosts.restart(1);
     for (volume, owner, successor) in [("vm1", 1, 2), ("vm2", 2, 1)] {
-        hosts.wait_until_whole(successor, 60);
+        hosts.wait_until_whole(successor);
         hosts.ok(owner, &["volume", "create", volume, "--size", "2MiB"]);
         write_and_flush(&hosts, owner, volume).await;
         hosts.kill(owner);
-        eventually(60, "the volume is recovered", || match hosts.run(successor, &["volume", "attach", volume]) {
+        eventually("the volume is recovered", || match hosts.run(successor, &["volume", "attach", volume]) {
             attached if attached.code == 0 => Ok(()),
             attached => Err(attached.stderr),
         });
@@ -77,7 +77,7 @@ mod soak {
         let mut hosts = Hosts::with_devices_of(5, "512MiB");
         // Every row is on all hosts. Of six journals, some have their second member on a host that survives.
         hosts.ok(1, &["pool", "create", "wide", "--ec", "4+1"]);
-        eventually(60, "five hosts vote", || {
+        eventually("five hosts vote", || {
             let nodes = hosts.run(1, &["node", "list"]).stdout;
             if nodes.contains("learner") { Err(nodes) } else { Ok(()) }
         });
@@ -94,7 +94,7 @@ mod soak {
         let mut opened = 0;
         for volume in &volumes {
             let mut opens = false;
-            eventually(120, "the volume opens or is called lost", || {
+            eventually("the volume opens or is called lost", || {
                 let attached = hosts.run(3, &["volume", "attach", volume]);
                 opens = attached.code == 0;
                 if opens || attached.stderr.contains("lost") { Ok(()) } else { Err(attached.stderr) }
@@ -104,7 +104,7 @@ mod soak {
                 assert!(count_unreadable(&hosts, 3, volume).await > 0, "nothing of {volume} was in rows");
                 assert_ne!(hosts.ok(3, &["volume", "lost", volume, "--read"])["unreadable"], json!([]));
             }
-            eventually(60, "health names the volume", || {
+            eventually("health names the volume", || {
                 let health = hosts.run(3, &["health"]).json();
                 let mut problems = health.as_array().into_iter().flatten();
                 let is_named =

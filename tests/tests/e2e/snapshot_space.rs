@@ -67,7 +67,7 @@ impl History {
                 guest.send(guest.write_request(page * PAGE, &content, 0)).await.expect("a request");
             }
             for _ in batch {
-                let (_, reply) = within(120, "a write", guest.wait_any()).await.expect("a response");
+                let (_, reply) = within("a write", guest.wait_any()).await.expect("a response");
                 if let Err(error) = reply.succeeded() {
                     panic!("{error}, with {} snapshots and {} MiB needed", self.snapshots.len(), self.needed() / MIB);
                 }
@@ -109,7 +109,7 @@ impl History {
     /// Waits until the disks hold at most 1.3 times the needed data, and the figures agree with both.
     fn settles(&self, cluster: &Cluster) {
         let (needed, live) = (self.needed(), self.stored_size(self.pages.len()));
-        eventually(240, "the space settles", || {
+        eventually("the space settles", || {
             let (stored, pool) = (stored(cluster), pool(cluster));
             // They are unknown while the volume is being checked.
             let (snapshots, garbage) =
@@ -132,7 +132,7 @@ impl History {
         let unneeded = needed - self.needed();
         // The figure includes the latest overwrites only after the checkpoint that an idle volume writes.
         let mut promised = 0;
-        eventually(120, "the list shows what only the snapshot needs", || {
+        eventually("the list shows what only the snapshot needs", || {
             let listed = cluster.ok(&["snapshot", "list", "vm1"]);
             let row = listed.as_array().and_then(|rows| rows.iter().find(|row| row["name"] == name.as_str()));
             promised = figure(row.expect("it is listed"), "frees_bytes");
@@ -143,7 +143,7 @@ impl History {
         });
         let free = figure(&pool(cluster), "free_bytes");
         cluster.ok(&["snapshot", "delete", &format!("vm1@{name}"), "--yes"]);
-        eventually(120, "its space is free", || match figure(&pool(cluster), "free_bytes").saturating_sub(free) {
+        eventually("its space is free", || match figure(&pool(cluster), "free_bytes").saturating_sub(free) {
             // Cleaning leaves up to 1/32 of garbage in each segment.
             freed if freed + needed / 32 >= promised / 10 * 9 => {
                 println!("{name}: frees {promised}, only it needs {unneeded}, freed {freed}");
@@ -171,7 +171,7 @@ impl History {
         cluster.create_volume("filler", "8GiB");
         let (mut guest, free) = (cluster.guest("filler").await, figure(&pool(cluster), "free_bytes"));
         let mut written = 0;
-        while within(120, "a write", guest.write(written, &self.noise[..MIB as usize], 0)).await.is_ok() {
+        while within("a write", guest.write(written, &self.noise[..MIB as usize], 0)).await.is_ok() {
             written += MIB;
         }
         println!("free {free}, written {written}");

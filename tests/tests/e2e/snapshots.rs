@@ -48,12 +48,12 @@ async fn a_snapshot_stays_when_its_volume_is_overwritten_and_a_host_and_its_owne
     let mut copy = hosts.connect(3, "vm2").await.expect("a clone is a volume");
     copy.write(0, &vec![4; 4 << 20], 0).await.expect("a write");
     hosts.restart(1);
-    hosts.wait_until_whole(2, 60);
+    hosts.wait_until_whole(2);
 
     assert_eq!(hosts.run(3, &["snapshot", "rollback", "vm1@first", "--yes"]).code, INVALID, "its guest uses it");
     assert!(holds(&mut next, 3, 8 * MIB).await, "nothing has changed");
     drop(next);
-    eventually(10, "its guest is gone", || {
+    eventually("its guest is gone", || {
         let outcome = hosts.run(3, &["snapshot", "rollback", "vm1@first", "--yes"]);
         if outcome.code == 0 { Ok(()) } else { Err(outcome.stderr) }
     });
@@ -136,7 +136,7 @@ async fn what_only_a_snapshot_needs_is_free_when_it_is_deleted() {
     assert_eq!(cluster.ok(&["snapshot", "list", "vm1"]).as_array().map(Vec::len), Some(1), "nothing was deleted");
     drop(guest);
     let held = || cluster.ok(&["snapshot", "list", "vm1"])[0]["frees_bytes"].as_u64().unwrap_or(0);
-    eventually(60, "the snapshot alone needs what was overwritten", || match held() {
+    eventually("the snapshot alone needs what was overwritten", || match held() {
         bytes if bytes >= 100 * MIB => Ok(()),
         bytes => Err(format!("{bytes} bytes")),
     });
@@ -144,7 +144,7 @@ async fn what_only_a_snapshot_needs_is_free_when_it_is_deleted() {
     let refused = cluster.run(&["volume", "delete", "vm1", "--yes"]);
     assert!(refused.code == INVALID && refused.stderr.contains("--with-snapshots"), "{refused:?}");
     cluster.ok(&["snapshot", "delete", "vm1@old", "--yes"]);
-    eventually(60, "its room is free", || match cluster.used_bytes() {
+    eventually("its room is free", || match cluster.used_bytes() {
         now if now + 150 * MIB <= used => Ok(()),
         now => Err(format!("{now} of {used} bytes are used")),
     });
@@ -163,7 +163,7 @@ async fn a_flattened_clone_outlives_its_parent() {
     assert!(refused.code == INVALID && refused.stderr.contains("xsan volume flatten vm1"), "{refused:?}");
     // Nobody serves it: it is taken over for that.
     cluster.ok(&["volume", "flatten", "vm1"]);
-    eventually(60, "nothing of its parent is left", || {
+    eventually("nothing of its parent is left", || {
         let outcome = cluster.run(&["volume", "delete", "golden", "--yes", "--with-snapshots", "--now"]);
         if outcome.code == 0 { Ok(()) } else { Err(outcome.stderr) }
     });
@@ -218,7 +218,7 @@ fn a_snapshot_of_a_file_system_in_use_mounts_and_is_clean() {
     };
     let writing = guest.keep_writing(&socket);
     for round in 1..=3_u64 {
-        eventually(60, "files are synced", || match writing.synced() {
+        eventually("files are synced", || match writing.synced() {
             synced if synced >= 20 * round => Ok(()),
             synced => Err(synced.to_string()),
         });
@@ -243,7 +243,7 @@ fn a_schedule_makes_snapshots_and_lets_old_ones_go() {
     // It begins when somebody serves the volume.
     assert_eq!(cluster.ok(&["snapshot", "list", "vm1"]).as_array().map(Vec::len), Some(0));
     cluster.ok(&["volume", "attach", "vm1"]);
-    eventually(30, "the first one is made", || {
+    eventually("the first one is made", || {
         let listed = cluster.ok(&["snapshot", "list", "vm1"]);
         if listed[0]["is_scheduled"] == true { Ok(()) } else { Err(listed.to_string()) }
     });
@@ -291,12 +291,12 @@ async fn flattening_is_a_job_that_says_when_it_waits_for_snapshots() {
     cluster.ok(&["snapshot", "create", "vm1", "--name", "old"]);
     cluster.ok(&["volume", "flatten", "vm1"]);
     let job = || cluster.ok(&["job", "list"]).as_array()?.iter().find(|job| job["job"] == "flatten").cloned();
-    eventually(60, "all is copied", || match job() {
+    eventually("all is copied", || match job() {
         Some(job) if job["state"] == "waits" && job["done_bytes"] == 4 << 20 => Ok(()),
         job => Err(format!("{job:?}")),
     });
     cluster.ok(&["snapshot", "delete", "vm1@old", "--yes"]);
-    eventually(90, "the job is over", || job().map_or(Ok(()), |job| Err(job.to_string())));
+    eventually("the job is over", || job().map_or(Ok(()), |job| Err(job.to_string())));
 }
 
 #[test]

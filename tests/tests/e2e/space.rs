@@ -19,7 +19,7 @@ async fn delete_gives_space_back_at_once() {
     let mut guest = cluster.guest("big").await;
     let block = vec![0xa5; 4 << 20];
     for offset in (0..WRITTEN).step_by(block.len()) {
-        within(60, "a write", guest.write(offset, &block, 0)).await.expect("a write");
+        within("a write", guest.write(offset, &block, 0)).await.expect("a write");
     }
     guest.flush().await.expect("a flush");
     let full = cluster.used_bytes();
@@ -34,7 +34,7 @@ async fn delete_gives_space_back_at_once() {
     cluster.ok(&["volume", "delete", "big", "--yes", "--force", "--now"]);
     let after = cluster.used_bytes();
     assert!(after <= before + LEFT_OVER, "space is back at once: {before}, {full}, {after}");
-    assert!(within(10, "a cut off client is told", guest.read(0, 4096)).await.is_err());
+    assert!(within("a cut off client is told", guest.read(0, 4096)).await.is_err());
     assert_eq!(cluster.run(&["volume", "stat", "big"]).code, 4);
     assert!(cluster.connect("big").await.is_err(), "the export is gone");
 
@@ -61,11 +61,11 @@ async fn a_full_pool_says_so_and_goes_on_when_there_is_room() {
     other.write(0, &[7; 1 << 20], 0).await.expect("there is room");
     let mut guest = cluster.guest("vm1").await;
     let mut written = 0;
-    while within(60, "a write is answered", guest.write(written, &[0xa5; 1 << 20], 0)).await.is_ok() {
+    while within("a write is answered", guest.write(written, &[0xa5; 1 << 20], 0)).await.is_ok() {
         written += 1 << 20;
     }
     assert!(written > 64 << 20, "{written} bytes on six devices of 64 MiB");
-    eventually(10, "the reason is told", || {
+    eventually("the reason is told", || {
         let health = cluster.run(&["health"]);
         let is_informed = ["POOL_FULL", "VOLUME_WAITS", "no space left", "delete volumes"]
             .iter()
@@ -76,8 +76,8 @@ async fn a_full_pool_says_so_and_goes_on_when_there_is_room() {
     assert_eq!(guest.read(written - 4096, 4096).await.expect("reads go on"), vec![0xa5; 4096]);
     // It could be had back, if nobody needed its room.
     cluster.ok(&["volume", "delete", "vm1", "--yes", "--force"]);
-    cluster.wait_until_whole(20);
-    within(20, "there is room again", other.write(1 << 20, &[8; 1 << 20], 0)).await.expect("a write");
+    cluster.wait_until_whole();
+    within("there is room again", other.write(1 << 20, &[8; 1 << 20], 0)).await.expect("a write");
     assert_eq!(other.read(0, 4096).await.expect("a read"), vec![7; 4096]);
 }
 
@@ -101,7 +101,7 @@ async fn segments_without_live_blocks_are_freed_after_a_checkpoint() {
     drop(guest);
     cluster.stop();
     cluster.start();
-    eventually(20, "the space of dead segments is free", || {
+    eventually("the space of dead segments is free", || {
         let (used, most) = (cluster.used_bytes(), before + bytes * 3 / 4);
         if used <= most { Ok(()) } else { Err(format!("{used} bytes in use; {full} before, at most {most} are due")) }
     });
@@ -124,7 +124,7 @@ async fn a_node_that_missed_a_delete_frees_it_when_it_returns() {
     cluster.kill();
     cluster.start();
     cluster.ok(&["node", "start", "n3"]);
-    eventually(20, "n3 frees the deleted volume", || {
+    eventually("n3 frees the deleted volume", || {
         let used = cluster.used_bytes();
         if used <= before + LEFT_OVER { Ok(()) } else { Err(format!("{used} bytes in use, {before} at first")) }
     });

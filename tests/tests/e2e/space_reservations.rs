@@ -155,11 +155,7 @@ fn reservations_that_no_longer_fit_are_reported_and_can_be_lowered() {
     ok(&cluster, &format!("volume create vm1 --size {}MiB --space-reservation 95", 10 * tenth));
     assert!(!warns());
     ok(&cluster, "node drain n4 --no-wait");
-    eventually(
-        120,
-        "health warns",
-        || if warns() { Ok(()) } else { Err(ok(&cluster, "pool stat default").to_string()) },
-    );
+    eventually("health warns", || if warns() { Ok(()) } else { Err(ok(&cluster, "pool stat default").to_string()) });
     ok(&cluster, "volume create thin --size 1GiB");
     ok(&cluster, "volume set vm1 --space-reservation 90");
     assert!(warns());

@@ -78,7 +78,7 @@ async fn a_disk_that_is_never_written_follows_its_guest_when_the_source_has_ende
         let mut rival = crate::qemu::Qemu::opens(&hosts, node, "vm1");
         assert!(!rival.status().expect("qemu-io").success(), "a new writer gets the disk at n{node}");
     }
-    eventually(30, "n2 serves the volume", || match hosts.server_of(3, "vm1") {
+    eventually("n2 serves the volume", || match hosts.server_of(3, "vm1") {
         Some(node) if node == "n2" => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -131,7 +131,7 @@ async fn a_source_that_dies_leaves_the_disk_to_the_guest_on_standby() {
     target.write(0, &[2; 4096], 0).await.expect("a write");
     assert_eq!(hosts.server_of(3, "vm1").as_deref(), Some("n2"));
     hosts.restart(1);
-    hosts.wait_until_whole(2, 60);
+    hosts.wait_until_whole(2);
     assert!(target.read(0, 4096).await.expect("a read").iter().all(|byte| *byte == 2));
 }
 
@@ -176,7 +176,7 @@ async fn a_migration_that_is_given_up_leaves_the_disk_where_it_is() {
     assert_eq!(hosts.server_of(2, "vm1").as_deref(), Some("n1"));
     drop(source);
     // Nobody uses it any more: whoever comes first is served.
-    eventually(10, "the source's client is forgotten", || {
+    eventually("the source's client is forgotten", || {
         let clients = hosts.ok(1, &["volume", "stat", "vm1"])["clients"].as_u64();
         if clients == Some(0) { Ok(()) } else { Err(format!("{clients:?}")) }
     });

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use xsan_launcher::client;
-use xsan_tests::cluster::{Guest, READY_SECONDS, connect, outcome, program};
+use xsan_tests::cluster::{Guest, connect, outcome, program};
 use xsan_tests::tools::{installed, name, skipped, tool};
 use xsan_tests::{Cluster, Hosts, Network, within};
 
@@ -56,14 +56,14 @@ impl Stored {
     }
 
     async fn guest(&self, export: &str) -> Guest {
-        let connected = within(2 * READY_SECONDS, export, connect(&self.sockets, export)).await;
+        let connected = within(export, connect(&self.sockets, export)).await;
         connected.unwrap_or_else(|error| panic!("{export}: {error}"))
     }
 
     async fn compare(&self, export: &str, expected: &[u8]) {
         let mut guest = self.guest(export).await;
         assert_eq!(guest.size(), expected.len() as u64, "{export}");
-        let found = within(2 * READY_SECONDS, export, guest.read(0, expected.len() as u64)).await;
+        let found = within(export, guest.read(0, expected.len() as u64)).await;
         let found = found.unwrap_or_else(|error| panic!("{export}: {error}"));
         let wrong = || found.iter().zip(expected).position(|(found, expected)| found != expected);
         assert!(found == expected, "{export} differs at byte {:?}", wrong());
@@ -93,8 +93,8 @@ impl Stored {
         let data: Vec<u8> = (0..5_000_u32).flat_map(u32::to_le_bytes).collect();
         for volume in self.volumes.keys() {
             let mut guest = self.guest(volume).await;
-            within(2 * READY_SECONDS, volume, guest.write(OFFSET as u64, &data, 0)).await.expect("a write");
-            within(2 * READY_SECONDS, volume, guest.flush()).await.expect("a flush");
+            within(volume, guest.write(OFFSET as u64, &data, 0)).await.expect("a write");
+            within(volume, guest.flush()).await.expect("a flush");
             guest.disconnect().await.expect("a clean end");
         }
         self.volumes.values_mut().for_each(|image| image[OFFSET..][..data.len()].copy_from_slice(&data));
@@ -150,7 +150,7 @@ async fn dev_directory_opens(release: &str) {
     stored.compare_and_write().await;
     cluster.kill();
     cluster.start();
-    cluster.wait_until_whole(READY_SECONDS);
+    cluster.wait_until_whole();
     stored.compare_all().await;
     stored.compare_backups().await;
 }
@@ -164,7 +164,7 @@ async fn hosts_open(release: &str) {
     let Some(mut stored) = Stored::unpack(&mut cluster, &format!("{release}-hosts")) else { return };
     let mut hosts = Hosts::of(cluster, Some(network));
     hosts.start_together();
-    hosts.wait_until_whole(1, 2 * READY_SECONDS);
+    hosts.wait_until_whole(1);
     assert!(hosts.status(1)["feature_version"].as_u64() >= Some(raft_meta::format::FEATURE_VERSION_MIN.into()));
     stored.compare_and_write().await;
     hosts.kill_all();

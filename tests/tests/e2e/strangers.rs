@@ -73,7 +73,7 @@ async fn a_copy_of_a_node_that_runs_ends_with_an_error_and_the_original_goes_on(
     }
     guest.write(4096, &[8; 4096], 0).await.expect("the original serves");
     assert!(guest.read(0, 4096).await.expect("a read").iter().all(|byte| *byte == 7));
-    hosts.wait_until_whole(1, 30);
+    hosts.wait_until_whole(1);
     assert_eq!(hosts.state(1, 3), "up");
 }
 
@@ -96,7 +96,7 @@ async fn a_device_of_another_cluster_or_node_is_refused_and_not_touched() {
         let head = head_of(&stray);
         std::fs::write(&settings, format!("{}{before}", config(&stray))).expect("settings");
         hosts.restart(3);
-        eventually(30, "the node runs without it", || match hosts.run(3, &["health"]).stdout {
+        eventually("the node runs without it", || match hosts.run(3, &["health"]).stdout {
             told if told.contains(why) && told.contains("stray.img") => Ok(()),
             told => Err(told),
         });
@@ -109,7 +109,7 @@ async fn a_device_of_another_cluster_or_node_is_refused_and_not_touched() {
         assert!(refused.code != 0 && refused.stderr.contains(taken), "{refused:?}");
     }
     hosts.restart(3);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.stop();
 }
 
@@ -126,11 +126,11 @@ async fn a_node_of_another_cluster_gets_nothing_here() {
         std::fs::write(&path, text.replace(&theirs, &own)).expect("identity");
     }
     foreign.restart(1);
-    eventually(20, "the foreign node says that it is alone", || {
+    eventually("the foreign node says that it is alone", || {
         let health = foreign.run(1, &["health"]);
         if health.stdout.contains("METADATA_SILENT") { Ok(()) } else { Err(format!("{health:?}")) }
     });
-    hosts.wait_until_whole(1, 30);
+    hosts.wait_until_whole(1);
     assert_eq!(hosts.ok(1, &["node", "list"]).as_array().map(Vec::len), Some(3));
     foreign.stop();
 }
@@ -185,7 +185,7 @@ async fn a_join_that_is_refused_for_its_disks_changes_nothing() {
     let refused = join(&hosts, "n5", &["--device", &blank, "--device", &used]);
     assert!(refused.code == 5 && refused.stderr.contains("used.img"), "{refused:?}");
     hosts.kill(4);
-    eventually(60, "n4 is down", || if hosts.state(1, 4) == "down" { Ok(()) } else { Err("not yet".into()) });
+    eventually("n4 is down", || if hosts.state(1, 4) == "down" { Ok(()) } else { Err("not yet".into()) });
     let refused = join(&hosts, "n4", &["--replace", "--device", &used]);
     assert!(refused.code == 5 && refused.stderr.contains("used.img"), "{refused:?}");
     let refused = join(&hosts, "n4", &["--replace", "--device", &blank, "--device", &other]);
@@ -194,7 +194,7 @@ async fn a_join_that_is_refused_for_its_disks_changes_nothing() {
     assert_eq!(hosts.ok(1, &["node", "list"]).as_array().map(Vec::len), Some(4));
     // Nobody has taken its place.
     hosts.restart(4);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
 
     let joined = join(&hosts, "n5", &["--device", &blank, "--device", &other]);
     assert_eq!(joined.code, 0, "{joined:?}");
@@ -223,16 +223,16 @@ async fn garbage_on_every_port_is_hung_up_on_and_nothing_else() {
             _ => {}
         }
         let node = TcpStream::connect(&address).await.expect("the nodes' port");
-        within(60, "the nodes' port hangs up", spew(node, &bytes)).await;
+        within("the nodes' port hangs up", spew(node, &bytes)).await;
         for socket in ["nbd.sock", "admin.sock"] {
             let stream = UnixStream::connect(hosts.dir(1).join(socket)).await.expect("a socket");
-            within(60, socket, spew(stream, &bytes)).await;
+            within(socket, spew(stream, &bytes)).await;
         }
     }
     guest.write(4096, &[8; 4096], 0).await.expect("it serves");
     assert!(guest.read(0, 4096).await.expect("a read").iter().all(|byte| *byte == 7));
     assert_eq!(volume_size(&hosts), before);
-    hosts.wait_until_whole(1, 30);
+    hosts.wait_until_whole(1);
     assert_eq!(hosts.ok(1, &["node", "list"]).as_array().map(Vec::len), Some(3));
 }
 

@@ -37,7 +37,7 @@ async fn compare(mut guest: Guest, mibs: u64) {
 /// Waits until health lists a problem with this code for which `test` holds.
 fn problem(hosts: &Hosts, code: &str, test: impl Fn(&str, &str) -> bool) -> Value {
     let mut found = Value::Null;
-    eventually(90, code, || {
+    eventually(code, || {
         let health = hosts.run(1, &["health"]);
         let problems: Vec<Value> = serde_json::from_str(&health.stdout).map_err(|_| health.stderr.clone())?;
         let text = |problem: &Value, field: &str| problem[field].as_str().unwrap_or_default().to_owned();
@@ -90,7 +90,7 @@ async fn a_volume_that_needs_a_stopped_host_is_an_error_and_its_disk_is_not_give
     write(&hosts, 0..BEFORE).await;
     hosts.kill(3);
     write(&hosts, BEFORE..WRITTEN).await;
-    within(120, "new data goes without stand-ins", async {
+    within("new data goes without stand-ins", async {
         while !hosts.run(1, &["health"]).stdout.contains("WRITES_UNPROTECTED") {
             write(&hosts, WRITTEN - 8..WRITTEN).await;
         }
@@ -156,7 +156,7 @@ async fn the_advice_for_a_lost_host_works_as_printed() {
     let place = ["--dir", &dir, "--listen", &listen, "--address", &listen, "--no-start"];
     hosts.ok(1, &[&words(&join)[..], &place].concat());
     hosts.restart(3);
-    hosts.wait_until_whole(1, 90);
+    hosts.wait_until_whole(1);
     hosts.kill(2);
     compare(hosts.connect(1, "vm1").await.expect("served"), 8).await;
 }
@@ -168,7 +168,7 @@ async fn damage_that_a_read_cannot_repair_is_reported_and_the_offline_host_is_no
     write(&hosts, 0..16).await;
     // The handover seals everything and empties the cache.
     hosts.ok(2, &["volume", "attach", "vm1"]);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let listen = hosts.setting(3, "listen");
     // Only the read may find the damage.
     hosts.ok(1, &["job", "pause", "scrub"]);
@@ -202,7 +202,7 @@ async fn two_hosts_are_warned_that_either_one_stops_the_guests() {
     let made = hosts.ok(1, &["pool", "create", "--replicas", "2"]);
     assert!(made["warnings"].to_string().contains("stops until you run `xsan cluster recover`"), "{made}");
     write(&hosts, 0..4).await;
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     let health = hosts.ok(1, &["health"]);
     assert_eq!((&health[0]["code"], &health[0]["subject"]), (&json!("SINGLE_VOTER"), &json!("n1")));
     assert_eq!(hosts.ok(1, &["pool", "stat", "default"])["quorum_survives"], 0);
@@ -231,7 +231,7 @@ async fn without_a_quorum_a_guest_that_connects_waits() {
     assert!(early.is_err(), "the guest was answered: {early:?}");
     hosts.restart(2);
     hosts.restart(3);
-    compare(within(90, "the guest is served", guest).await.expect("served"), 4).await;
+    compare(within("the guest is served", guest).await.expect("served"), 4).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -257,7 +257,7 @@ async fn a_host_that_is_restarted_cleanly_is_not_said_to_flap() {
     let mut hosts = cluster(3);
     write(&hosts, 0..4).await;
     let wait_for = |hosts: &Hosts, wanted: &str| {
-        eventually(60, wanted, || Some(hosts.state(1, 3)).filter(|state| state != wanted).map_or(Ok(()), Err));
+        eventually(wanted, || Some(hosts.state(1, 3)).filter(|state| state != wanted).map_or(Ok(()), Err));
     };
     for _ in 0..3 {
         hosts.signal(3, "TERM");
@@ -282,13 +282,13 @@ mod soak {
         hosts.ok(1, &["volume", "create", "vm1", "--size", "8MiB"]);
         write(&hosts, 0..4).await;
         let outlook = |at| hosts.run(at, &["what-if", "--lose", "n1"]);
-        eventually(60, "n1 can be spared", || {
+        eventually("n1 can be spared", || {
             Some(outlook(1)).filter(|it| it.code != 0).map_or(Ok(()), |it| Err(it.stdout))
         });
         hosts.network().cut(2, 3);
         problem(&hosts, "LINK_BROKEN", |_, _| true);
         for at in 1..=3 {
-            eventually(60, "every host knows that n1 is needed", || match outlook(at) {
+            eventually("every host knows that n1 is needed", || match outlook(at) {
                 it if it.code == 3 && it.json()["quorum"] == false && it.json()["volumes"][0]["fate"] == "waits" => {
                     Ok(())
                 }
@@ -298,7 +298,7 @@ mod soak {
         let refused = hosts.run(1, &["node", "maintenance", "n1", "--for", "5m"]);
         assert_eq!((refused.code, &refused.json()["may_stop"]), (3, &json!(false)), "{refused:?}");
         hosts.network().heal();
-        eventually(90, "n1 may be stopped", || match hosts.run(1, &["node", "maintenance", "n1", "--for", "5m"]) {
+        eventually("n1 may be stopped", || match hosts.run(1, &["node", "maintenance", "n1", "--for", "5m"]) {
             it if it.code == 0 && it.json()["may_stop"] == true => Ok(()),
             it => Err(it.stdout + &it.stderr),
         });

@@ -38,7 +38,7 @@ fn fio_finds_what_it_wrote_while_nodes_come_and_go() {
     fio.args(["--bssplit=4k/60:16k/20:64k/20", "--size=48M", "--rate=8m", "--verify=crc32c", "--verify_fatal=1"]);
     fio.args([&format!("--uri={}", uri(&cluster, "vm1")), "--verify_backlog=500"]).current_dir(cluster.dir());
     let fio = std::thread::spawn(move || outcome(&mut fio));
-    eventually(20, "fio writes", || match cluster.ok(&["volume", "stat", "vm1"])["engine"]["writes"].as_u64() {
+    eventually("fio writes", || match cluster.ok(&["volume", "stat", "vm1"])["engine"]["writes"].as_u64() {
         Some(1..) => Ok(()),
         other => Err(format!("{other:?}")),
     });
@@ -48,7 +48,7 @@ fn fio_finds_what_it_wrote_while_nodes_come_and_go() {
         cluster.ok(&["node", "stop", nodes[1]]);
         under_load += usize::from(!fio.is_finished());
         nodes.iter().for_each(|node| drop(cluster.ok(&["node", "start", node])));
-        cluster.wait_until_whole(60);
+        cluster.wait_until_whole();
         if fio.is_finished() {
             break;
         }
@@ -217,7 +217,7 @@ impl Mounted {
         let mut nbdfuse = tool("nbdfuse");
         let server = nbdfuse.arg(fuse.join("disk")).arg(uri(cluster, volume)).stdin(Stdio::null()).spawn();
         let mounted = Self { fuse, files, server: server.expect("nbdfuse") };
-        eventually(10, "the volume is a file", || match mounted.disk().is_file() {
+        eventually("the volume is a file", || match mounted.disk().is_file() {
             true => Ok(()),
             false => Err("nothing there".into()),
         });

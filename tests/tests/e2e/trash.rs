@@ -26,7 +26,7 @@ async fn a_deleted_volume_comes_back_with_its_content_and_its_snapshots() {
     assert_eq!(hosts.run(2, &delete[..4]).code, INVALID, "it has a snapshot");
     let deleted = hosts.ok(2, &[&delete[..], &["--force"]].concat());
     assert_eq!(deleted["kept_seconds"], 24 * 3600);
-    assert!(within(10, "a cut off client is told", guest.read(0, 4096)).await.is_err());
+    assert!(within("a cut off client is told", guest.read(0, 4096)).await.is_err());
     for node in 1..=3 {
         assert_eq!(hosts.run(node, &["volume", "stat", "vm1"]).code, NOT_FOUND);
         for name in ["vm1", "vm1@first"] {
@@ -108,7 +108,7 @@ async fn guests_get_the_room_of_what_was_deleted_first_and_no_more_than_they_nee
     cluster.create_volume("vm1", "1GiB");
     fill("vm1", 0, part * 3 / 2).await;
     let trash = || cluster.ok(&["volume", "trash"]);
-    eventually(30, "the oldest one makes room", || match trash() {
+    eventually("the oldest one makes room", || match trash() {
         trash if trash[0]["name"] == "young" => Ok(()),
         trash => Err(trash.to_string()),
     });

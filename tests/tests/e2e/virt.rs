@@ -120,7 +120,7 @@ fn guests_that_were_paused_when_their_disk_was_away_go_on() {
         pause("I/O error");
         let event = OpenOptions::new().append(true).open(programs.join("events"));
         writeln!(event.expect("a file"), "event 'lifecycle' for domain 'web1': Suspended I/O Error").expect("told");
-        eventually(30, "the guest goes on", || match std::fs::read_to_string(&state) {
+        eventually("the guest goes on", || match std::fs::read_to_string(&state) {
             Ok(state) if state == "running\n" => Ok(()),
             state => Err(format!("{state:?}")),
         });
@@ -151,7 +151,7 @@ async fn the_hook_prepares_a_migration_and_never_affects_other_guests() {
     let mut source = hosts.connect(1, "vm1").await.expect("the guest's disk");
     source.write(0, &[1; 4096], 0).await.expect("a write");
     let element = || hosts.run(2, &["virt", "xml", "vm1"]);
-    eventually(30, "the destination knows the volume", || (element().code == 0).then_some(()).ok_or("not yet".into()));
+    eventually("the destination knows the volume", || (element().code == 0).then_some(()).ok_or("not yet".into()));
     let disks = format!("{OTHER_DISKS}{}", element().json()["xml"].as_str().expect("an element"));
 
     assert_eq!(hook(&programs, "prepare", &disks).code, 0);
@@ -217,7 +217,7 @@ fn virtio_disks_are_managed_like_nbd_disks_and_follow_the_name() {
     assert_eq!(ask(&["list"]).json()[0]["missing"], true);
     cluster.create_volume("vm1", "64MiB");
     let sockets = cluster.dir().join("virtio");
-    eventually(30, "the name leads to the new volume", || match std::fs::read_link(sockets.join("by-name/vm1")) {
+    eventually("the name leads to the new volume", || match std::fs::read_link(sockets.join("by-name/vm1")) {
         Ok(target) if target == Path::new("../v2") => Ok(()),
         other => Err(format!("{other:?}")),
     });

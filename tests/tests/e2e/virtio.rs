@@ -14,9 +14,7 @@ fn socket(cluster: &Cluster, volume: &str) -> PathBuf {
 
 async fn connect(guest: Guest, cluster: &Cluster) -> VirtioDisk {
     let socket = socket(cluster, "vm1");
-    eventually(30, "the volume has a socket", || {
-        UnixStream::connect(&socket).map(drop).map_err(|error| error.to_string())
-    });
+    eventually("the volume has a socket", || UnixStream::connect(&socket).map(drop).map_err(|error| error.to_string()));
     guest.connect(&socket).await.expect("a disk")
 }
 

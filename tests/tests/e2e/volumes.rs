@@ -23,7 +23,7 @@ async fn trim_of_16_tib_returns_at_once() {
             assert_eq!(guest.read(place, bytes.len() as u64).await.expect("a read"), bytes);
         }
         let began = Instant::now();
-        within(20, "the trim", guest.command(zeroing, 0, 16 * TIB, 0)).await.expect("the whole volume in one request");
+        within("the trim", guest.command(zeroing, 0, 16 * TIB, 0)).await.expect("the whole volume in one request");
         let took = began.elapsed();
         assert!(took < Duration::from_secs(2), "it took {took:?}");
         for place in places {
@@ -59,7 +59,7 @@ async fn a_volume_keeps_its_name_while_a_client_uses_it() {
     assert!(refused.code == 2 && refused.stderr.contains("disconnect all clients"), "{refused:?}");
     assert_eq!(guest.read(0, 4096).await.expect("it serves on"), vec![1; 4096]);
     guest.disconnect().await.expect("goodbye");
-    eventually(10, "nobody uses it any more", || match cluster.run(&["volume", "rename", "a", "b"]) {
+    eventually("nobody uses it any more", || match cluster.run(&["volume", "rename", "a", "b"]) {
         renamed if renamed.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });

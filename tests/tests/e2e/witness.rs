@@ -32,8 +32,8 @@ fn volume(hosts: &Hosts, name: &str, mib: u64) -> Shared {
 }
 
 fn wait_until_idle(hosts: &Hosts) {
-    hosts.wait_until_whole(1, 120);
-    eventually(90, "the witness only votes", || match ok(hosts, 1, "node show n3") {
+    hosts.wait_until_whole(1);
+    eventually("the witness only votes", || match ok(hosts, 1, "node show n3") {
         node if node["shards"] == 0 && node["members"] == 0 && node["metadata"] == "voter" => Ok(()),
         node => Err(node.to_string()),
     });
@@ -60,12 +60,12 @@ async fn a_stretched_cluster_keeps_every_write_when_a_room_is_lost() {
         write_some(hosts.dir(1), name, &ledger, &mut random, 2, 2 * MIB).await;
         volumes.push((name, ledger));
     }
-    hosts.wait_until_whole(1, 120);
+    hosts.wait_until_whole(1);
     let pool = ok(&hosts, 1, "pool stat two");
     assert_eq!(pool["zones"], serde_json::json!(["a", "b"]));
     assert_eq!(pool["rebuild_covers"], "device", "b has no spare host: {pool}");
     for room in ["--lose n1 --lose n4 --lose n6", "--lose n2 --lose n5"] {
-        eventually(90, "a room can be lost", || {
+        eventually("a room can be lost", || {
             Some(run(&hosts, 1, &format!("what-if {room}")))
                 .filter(|it| it.code != 0)
                 .map_or(Ok(()), |it| Err(it.stdout))
@@ -199,7 +199,7 @@ mod soak {
         let disk = hosts.dir(WITNESS).join("second.img");
         std::fs::File::create(&disk).and_then(|file| file.set_len(512 * MIB)).expect("a sparse file");
         hosts.ok(WITNESS, &["device", "add", &disk.to_string_lossy()]);
-        eventually(120, "the idle volume is protected", || match hosts.status(2)["volumes"][0].clone() {
+        eventually("the idle volume is protected", || match hosts.status(2)["volumes"][0].clone() {
             volume if volume["single_copy_bytes"] == 0 => Ok(()),
             volume => Err(volume.to_string()),
         });

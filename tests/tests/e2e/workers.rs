@@ -69,7 +69,7 @@ async fn guest_requests_do_not_wake_the_control_thread() {
     let volumes = || per_worker(&cluster.dir(), "volumes");
     assert_eq!((volumes().len(), volumes().iter().sum()), (xsan_env::workers::default_count(), 1.0));
     drop(guest);
-    eventually(60, "the volume is deleted and has released its worker", || {
+    eventually("the volume is deleted and has released its worker", || {
         let _ = cluster.run(&["volume", "delete", "vm1", "--yes", "--force", "--now"]);
         if volumes().contains(&1.0) { Err(format!("{:?}", volumes())) } else { Ok(()) }
     });

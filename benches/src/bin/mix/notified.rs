@@ -5,9 +5,9 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use xsan_benches::process::Result;
-use xsan_env::lock;
+use xsan_env::Mutex;
 
 /// The newest message of each incident.
 type Newest = Mutex<BTreeMap<String, Value>>;
@@ -37,7 +37,7 @@ impl Receiver {
             let problems = world.ask("health")?.to_string();
             let is_open =
                 |(key, message): &(&String, &Value)| message["change"] != "resolved" && !problems.contains(*key);
-            Ok(lock(&self.0).iter().find(is_open).map(|(_, message)| message["title"].to_string()))
+            Ok(self.0.lock().iter().find(is_open).map(|(_, message)| message["title"].to_string()))
         })
     }
 }
@@ -47,6 +47,6 @@ fn receive(mut stream: &TcpStream, newest: &Newest) -> std::io::Result<()> {
     while reader.read_line(&mut head)? > "\r\n".len() {}
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let message: Value = serde_json::from_reader(reader.take(length.unwrap_or(0)))?;
-    lock(newest).insert(message["incident"].as_str().unwrap_or_default().to_owned(), message);
+    newest.lock().insert(message["incident"].as_str().unwrap_or_default().to_owned(), message);
     stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n")
 }

@@ -1,7 +1,6 @@
 //! `xsan audit`, and the filters of `xsan events`.
 
 use crate::{Failure, Output, arguments, output};
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{AuditEntry, AuditQuery, AuditResult, Event, EventQuery, PAGE_MAX};
@@ -14,7 +13,7 @@ pub struct AuditArgs {
     #[arg(long)]
     actor: Option<String>,
     /// Only requests with this result.
-    #[arg(long, value_parser = result())]
+    #[arg(long, value_parser = arguments::word::<AuditResult>(&AuditResult::ALL.map(AuditResult::name)))]
     result: Option<AuditResult>,
     /// Only requests whose path, parameters, error or address contain this text, such as the name of a volume.
     #[arg(long, value_name = "TEXT")]
@@ -41,20 +40,11 @@ pub struct EventFilter {
     since: Option<u32>,
 }
 
-fn result() -> impl TypedValueParser<Value = AuditResult> {
-    let named =
-        |name: String| AuditResult::ALL.into_iter().find(|result| result.name() == name).ok_or("no such result");
-    PossibleValuesParser::new(AuditResult::ALL.map(AuditResult::name)).try_map(named)
-}
-
 fn millis_ago(seconds: u32) -> u64 {
     OsRuntime::current().wall_millis().saturating_sub(u64::from(seconds) * 1000)
 }
 
 /// Prints the matching entries of the audit log, the oldest first.
-///
-/// # Errors
-/// The request fails.
 pub async fn run(client: &Client, args: AuditArgs, format: Output) -> Result<(), Failure> {
     let AuditArgs { actor, result, search, since, limit } = args;
     let mut query = AuditQuery { actor, result, search, since_millis: since.map(millis_ago), ..AuditQuery::default() };
@@ -63,7 +53,7 @@ pub async fn run(client: &Client, args: AuditArgs, format: Output) -> Result<(),
         query.limit = Some(PAGE_MAX.min(limit - entries.len()));
         let page = client.search_audit_log().query(&query).await?;
         if entries.is_empty() {
-            page.warnings.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
+            page.warnings.iter().for_each(|warning| output::warning!("{warning}"));
         }
         query.before = page.next;
         if page.entries.is_empty() {
@@ -105,9 +95,6 @@ fn describe(entry: &AuditEntry) -> String {
 
 impl EventFilter {
     /// The matching events of the node's entire history, the oldest first; `None` if no filter was given.
-    ///
-    /// # Errors
-    /// A request fails.
     pub async fn search(self, client: &Client) -> Result<Option<Vec<Event>>, Failure> {
         let (kind, search, since_millis) = (self.kind, self.search, self.since.map(millis_ago));
         let mut query = EventQuery { kind, search, since_millis, ..EventQuery::default() };

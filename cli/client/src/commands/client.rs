@@ -3,8 +3,9 @@
 mod files;
 
 use self::files::Files;
-use crate::arguments::name;
+use crate::arguments::{absolute, name};
 use crate::consent::confirm;
+use crate::output::{Column, number, or_dash, text};
 use crate::{Failure, Output, output};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -13,7 +14,6 @@ use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{ClientInfo, CreateClient, IssuedCertificate, RotateClient, command};
 
-/// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
     /// Create a client, and write its key and certificates.
@@ -70,18 +70,13 @@ pub struct Confirmed {
     yes: bool,
 }
 
-/// Runs a command.
-///
-/// # Errors
-/// The daemon refused it, or the files cannot be written.
 pub async fn run(client: &Client, command: ClientCommand, output: Output) -> Result<(), Failure> {
     match command {
         ClientCommand::Create(args) => issue(client, args, true, output).await?,
         ClientCommand::Rotate(args) => issue(client, args, false, output).await?,
         ClientCommand::List => {
             let clients = client.list_clients().await?;
-            let header = ["client", "state", "certificates", "newest issued", "newest SHA-256"];
-            output::list(output, &clients, "no clients; create one with `xsan client create NAME`", &header, &[2], row);
+            output::list(output, &clients, "no clients; create one with `xsan client create NAME`", COLUMNS);
         }
         ClientCommand::Retire(Confirmed { name, yes }) => {
             confirm(yes, &format!("Guests that use an earlier certificate of client {name} will lose their disks."))?;
@@ -108,8 +103,7 @@ async fn issue(
     is_new: bool,
     output: Output,
 ) -> Result<(), Failure> {
-    let dir = std::path::absolute(dir.unwrap_or_else(|| name.clone().into()));
-    let dir = dir.map_err(Failure::io("cannot resolve --dir"))?;
+    let dir = absolute(&dir.unwrap_or_else(|| name.clone().into()))?;
     // First, so that no certificate is issued whose key cannot be stored.
     let files = Files::prepare(&dir, owner.as_deref(), is_new)?;
     let public_key = files.public_key.clone();
@@ -130,10 +124,10 @@ async fn issue(
     Ok(())
 }
 
-fn row(client: &ClientInfo) -> Vec<String> {
-    let (issued, fingerprint) = match client.certificates.last() {
-        Some(newest) => (time_of(newest.issued_millis), newest.fingerprint.chars().take(16).collect()),
-        None => ("-".to_owned(), "-".to_owned()),
-    };
-    vec![client.name.clone(), client.state.clone(), client.certificates.len().to_string(), issued, fingerprint]
-}
+const COLUMNS: &[Column<ClientInfo>] = &[
+    text("client", |it| it.name.clone()),
+    text("state", |it| it.state.clone()),
+    number("certificates", |it| it.certificates.len().to_string()),
+    text("newest issued", |it| or_dash(it.certificates.last().map(|newest| time_of(newest.issued_millis)))),
+    text("newest SHA-256", |it| or_dash(it.certificates.last().map(|newest| format!("{:.16}", newest.fingerprint)))),
+];

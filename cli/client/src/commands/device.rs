@@ -1,15 +1,17 @@
 //! `xsan device …`.
 
+use super::arguments::absolute;
 use super::consent::confirm;
 use super::moves::redundancy_caveat;
 use super::{Failure, Output, classes, consent, moves, output, warnings};
+use crate::output::{Column, number, text};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
-use xsan_api::LossQuery;
-use xsan_api::RemoveDeviceQuery;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, HealthCode, RemoveDevice, RemovedDevice, SetDeviceClass};
-use xsan_api::{DiskHealth, NodeStatus, command, latency_in_words};
+use xsan_api::{
+    AddDevice, AddedDevice, ApiError, DeviceInfo, DiskHealth, HealthCode, LossQuery, NodeStatus, RemoveDevice,
+    RemoveDeviceQuery, RemovedDevice, SetDeviceClass, command, latency_in_words,
+};
 use xsan_env::os;
 
 /// After so many attempts to remove a device, the command says that it is waiting: there is no move whose progress it could show.
@@ -123,7 +125,7 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
     match command {
         DeviceCommand::Scan(_) => unreachable!("done without a client"),
         DeviceCommand::List => list(client, output).await?,
-        DeviceCommand::Health => health(client, output).await?,
+        DeviceCommand::Health => output::list(output, &client.overview().await?.disks, "no devices", HEALTH),
         DeviceCommand::SetClass { class, devices, yes } => {
             let request = |dry_run| SetDeviceClass { devices: devices.clone(), class: class.clone(), dry_run };
             let plan = classes::change(|dry_run| client.set_device_class(&request(dry_run)), yes).await?;
@@ -202,11 +204,7 @@ async fn uses_classes(client: &Client) -> bool {
 }
 
 async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {
-    if request.node.is_some() {
-        return Ok(client.add_device(&request).await?);
-    }
-    // The daemon has another working directory.
-    let path = std::path::absolute(&request.path).map_err(Failure::io("cannot resolve the device path"))?;
+    let path = if request.node.is_some() { request.path } else { absolute(&request.path)? };
     Ok(client.add_device(&AddDevice { path, ..request }).await?)
 }
 
@@ -232,9 +230,9 @@ async fn removal_request(
                 false => failure,
             })?;
         if force && !accept_data_loss {
-            return Err(Failure::Usage(
+            return Err(Failure::usage(
                 format!("no volume would lose data without device {id} now, but --force requires --accept-data-loss"),
-                Some("add --accept-data-loss to give up the device, or omit --force".into()),
+                "add --accept-data-loss to give up the device, or omit --force",
             ));
         }
         if device.missing && !accept_data_loss {
@@ -260,7 +258,7 @@ async fn remove(
         let outcome: RemovedDevice = match send().await {
             // The end of a move has volumes checked again, and the daemon refuses until that is done.
             Err(ClientError::Refused(_)) if request.lost && !request.accept_data_loss => {
-                consent::loss_without(client, device).await?;
+                consent::loss_of(client.device_data_loss(device)).await?;
                 send().await?
             }
             outcome => outcome?,
@@ -284,9 +282,9 @@ async fn find(client: &Client, prefix: &str) -> Result<(NodeStatus, DeviceInfo),
     match found[..] {
         [(node, device)] => Ok((node.clone(), device.clone())),
         [] => Err(ApiError::not_found("device", prefix).into()),
-        _ => Err(Failure::Usage(
+        _ => Err(Failure::usage(
             format!("more than one device ID starts with {prefix:?}"),
-            Some("use a longer prefix; `xsan device list` shows the IDs".into()),
+            "use a longer prefix; `xsan device list` shows the IDs",
         )),
     }
 }
@@ -304,23 +302,15 @@ async fn list(client: &Client, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn health(client: &Client, output: Output) -> Result<(), Failure> {
-    let overview = client.overview().await?;
-    let row = |disk: &DiskHealth| {
-        let device = disk.device.get(..8).unwrap_or(&disk.device);
-        let [read, write] = [disk.read_latency_us, disk.write_latency_us].map(|us| latency_in_words(us.unwrap_or(0)));
-        let slow = disk.slow.as_ref().map(|why| format!("slow: {why}"));
-        let remarks = slow
-            .into_iter()
-            .chain(disk.errors_in_words())
-            .chain(disk.smart.reason.clone())
-            .collect::<Vec<_>>()
-            .join("; ");
-        [disk.node.as_str(), device, disk.kind.in_text(), &read, &write, disk.smart.state.in_text(), &remarks]
-            .map(str::to_owned)
-            .into()
-    };
-    let header = ["node", "device", "kind", "mean read", "mean write", "SMART", "remarks"];
-    output::list(output, &overview.disks, "no devices", &header, &[3, 4], row);
-    Ok(())
-}
+const HEALTH: &[Column<DiskHealth>] = &[
+    text("node", |it| it.node.clone()),
+    text("device", |it| format!("{:.8}", it.device)),
+    text("kind", |it| it.kind.in_text().into()),
+    number("mean read", |it| latency_in_words(it.read_latency_us.unwrap_or(0))),
+    number("mean write", |it| latency_in_words(it.write_latency_us.unwrap_or(0))),
+    text("SMART", |it| it.smart.state.in_text().into()),
+    text("remarks", |it| {
+        let slow = it.slow.iter().map(|why| format!("slow: {why}"));
+        Vec::from_iter(slow.chain(it.errors_in_words()).chain(it.smart.reason.clone())).join("; ")
+    }),
+];

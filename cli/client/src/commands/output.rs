@@ -37,14 +37,11 @@ const DESCRIBED: [HealthCode; 14] = [
     HealthCode::VOLUME_UNSERVED,
 ];
 
-/// The state of an object with its condition. Only an object without a problem is called healthy.
+/// The state of an object with its condition.  
 fn with_condition(state: String, condition: Option<&ObjectCondition>) -> String {
     let Some(ObjectCondition { code, label, .. }) = condition else { return state };
-    match state.strip_prefix("healthy") {
-        Some(rest) => format!("{label}{rest}"),
-        None if DESCRIBED.contains(code) && state.contains([' ', ',']) || state.contains(label.as_str()) => state,
-        None => format!("{state}, {label}"),
-    }
+    let is_described = DESCRIBED.contains(code) && state.contains([' ', ',']) || state.contains(label.as_str());
+    if is_described { state } else { format!("{state}, {label}") }
 }
 
 pub(super) fn status(status: &ClusterStatus) {
@@ -267,17 +264,14 @@ pub(super) fn outlook(lost: &str, outlook: &Outlook) {
     }
 }
 
-/// The API's state of a pool in standard terms. Its values cannot change, because scripts compare them.
+/// Only a pool without a problem is called healthy.
 fn pool_state(pool: &PoolStatus) -> String {
-    let state = &pool.state;
-    let text = if let Some(missing) = state.strip_prefix("without ") {
-        format!("degraded (missing {missing})")
-    } else if let Some(needed) = state.strip_prefix("waits for ") {
-        format!("waiting for {needed}")
-    } else {
-        state.strip_prefix("whole").map_or_else(|| state.to_owned(), |rest| format!("healthy{rest}"))
-    };
-    with_condition(text, pool.condition.as_ref())
+    let label = pool.condition.as_ref().map_or("healthy", |condition| &condition.label);
+    match (&pool.fault, pool.leaving_volumes) {
+        (Some(fault), _) => with_condition(fault.clone(), pool.condition.as_ref()),
+        (None, 0) => label.to_owned(),
+        (None, count) => format!("{label}; {} migrating to another pool", counted(count, "volume")),
+    }
 }
 
 fn committed(pool: &PoolStatus) -> String {
@@ -378,7 +372,7 @@ pub(super) fn pool(pool: &PoolStatus) {
     if let Some(unit) = room.rebuildable_loss() {
         let (free, all) = (known(room.rebuildable_free_bytes), known(room.rebuildable_bytes));
         line!("safe free  {free} of {all}, so that a lost {unit} can be rebuilt");
-    } else if pool.tolerates > 0 && pool.rebuild_priority.is_some() {
+    } else if pool.tolerates > 0 {
         line!("safe free  not applicable: there is no spare {} or disk to rebuild onto", pool.failure_domain);
     }
     match (pool.rebuild_reserve, room.limit_bytes) {
@@ -627,10 +621,8 @@ pub(super) fn volume(volume: &VolumeInfo) {
 mod tests {
     #[test]
     fn a_move_of_unknown_size_shows_no_figures() {
-        let progress = serde_json::json!({
-            "pool": "p", "device": "d", "node": "n", "done_bytes": 0, "total_bytes": 0, "rate": 1, "eta_seconds": 0,
-        });
-        let progress = serde_json::from_value(progress).expect("a move");
+        let (pool, device, node) = ("p".into(), "d".into(), "n".into());
+        let progress = super::MoveStatus { pool, device, node, rate: 1, eta_seconds: Some(0), ..Default::default() };
         assert_eq!(super::moving(&progress), "pool p: moving data off device d of n: starting");
     }
 

@@ -4,16 +4,16 @@
 //! it after a kill.
 
 use super::arguments::{count, name};
-use super::image::{Disk, of_volume, open, too_little_room, unless_interrupted};
+use super::image::{Disk, of_volume, open, unless_interrupted};
 use super::{Failure, Output, output, refused, warnings};
 use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{
-    BENCHMARK, BENCHMARK_SETUP, CreatePolicy, CreateSnapshot, CreateVolume, DeleteVolume, MEASURED_DEPTH, MarkComplete,
+    BENCHMARK, BENCHMARK_SETUP, CreatePolicy, CreateSnapshot, CreateVolume, MEASURED_DEPTH, MarkComplete,
     MarkIncomplete, PolicyTerms, Reservable, SetReservable, TOKEN_SEPARATOR, VolumeInfo,
 };
-use xsan_bench_client::remove_leftovers;
+use xsan_bench_client::{delete_measurement, remove_leftovers};
 use xsan_env::os;
 use xsan_gateway::client::{ClientError, Request};
 use xsan_gateway::nbd::proto::command;
@@ -73,12 +73,11 @@ async fn measure(client: &Client, pool: Option<String>) -> Result<u64, Failure> 
     // 53 bits survive every JSON parser.
     let token = env.random() >> 11;
     let name = format!("measured-{:08x}", token as u32);
-    let work = async { measure_on(client, &create(client, &name, pool, token).await?).await };
+    let work = async { measure_on(client, &create(client, &name, pool, token).await?, token).await };
     let measured = unless_interrupted(work).await;
-    if env.timeout(REMOVED_WITHIN, remove(client, &name)).await.is_none_or(|removed| removed.is_err()) {
-        output::remark(&format!(
-            "warning: could not remove the temporary volume and policy {name}; delete them if they still exist"
-        ));
+    if env.timeout(REMOVED_WITHIN, delete_measurement(client, &name, true)).await.is_none_or(|removed| removed.is_err())
+    {
+        output::warning!("could not remove the temporary volume and policy {name}; delete them if they still exist");
     }
     let (writes, reads) = measured?;
     output::remark(&format!("measured {writes} write IOPS and {reads} read IOPS (4 KiB)"));
@@ -96,23 +95,10 @@ async fn create(client: &Client, name: &str, pool: Option<String>, token: u64) -
     Ok(client.volume(name).await?)
 }
 
-/// Removes the volume and the policy, if they exist.
-async fn remove(client: &Client, name: &str) -> Result<(), Failure> {
-    let Some(policy) = client.list_policies().await?.into_iter().find(|policy| policy.name == name) else {
-        return Ok(());
-    };
-    if !policy.volumes.is_empty() {
-        let request = DeleteVolume { force: true, with_snapshots: true, now: true };
-        client.delete_volume(name, &request).await?;
-    }
-    client.delete_policy(name).await?;
-    Ok(())
-}
-
 /// Returns the write and the read IOPS.
-async fn measure_on(client: &Client, volume: &VolumeInfo) -> Result<(u64, u64), Failure> {
+async fn measure_on(client: &Client, volume: &VolumeInfo, token: u64) -> Result<(u64, u64), Failure> {
     let (name, pool) = (&volume.name, &volume.pool);
-    if let Some(free) = too_little_room(client, volume, NEEDED_BYTES).await {
+    if let Some(free) = warnings::free_space_below(client, volume, NEEDED_BYTES).await {
         let (free, needed) = (format_bytes(free), format_bytes(NEEDED_BYTES));
         let next = "free some space, or set the total manually with `xsan policy reservable NUMBER`";
         let text = format!("pool {pool} has {free} free, but the measurement needs {needed}");
@@ -121,41 +107,24 @@ async fn measure_on(client: &Client, volume: &VolumeInfo) -> Result<(u64, u64), 
     let seconds = 2 * MEASURE_FOR.as_secs();
     output::remark(&format!("measuring pool {pool} for {seconds} s with the temporary volume {name}"));
     let failed = |error| of_volume(name, &error);
-    // There is no mark while some host does not support it.
-    let token = volume.incomplete.as_ref().map(|mark| mark.token);
-    let export = token.map_or_else(|| name.clone(), |token| format!("{name}{TOKEN_SEPARATOR}{token}"));
+    let mark = MarkIncomplete::new(token, BENCHMARK, None);
     // It stays connected to the end, which shows that the measurement is running.
-    let mut writer = open(volume, &export).await?;
-    set_mark(client, name, token).await?;
+    let mut writer = open(volume, &format!("{name}{TOKEN_SEPARATOR}{token}")).await?;
+    client.mark_incomplete(name, &mark).await?;
     let write = writer.write_request(0, &[0xa5; BLOCK_BYTES as usize], 0);
     let (written, writes) = load(&mut writer, write, WRITES_MAX).await.map_err(failed)?;
     // The volume has its newest writes in memory. A snapshot is read from the devices.
-    let snapshot = take_snapshot(client, name, token).await?;
+    // The metadata refuses snapshots of marked volumes, so the mark is removed meanwhile.
+    client.mark_complete(name, &MarkComplete { token }).await?;
+    let request = CreateSnapshot { volumes: vec![name.clone()], ..CreateSnapshot::default() };
+    let snapshot = client.create_snapshot(&request).await?.name;
+    client.mark_incomplete(name, &mark).await?;
     let mut reader = open(volume, &format!("{name}@{snapshot}")).await?;
     let read = Request { command: command::READ, length: BLOCK_BYTES, ..Request::default() };
     let (_, reads) = load(&mut reader, read, written).await.map_err(failed)?;
     reader.disconnect().await.map_err(failed)?;
     writer.disconnect().await.map_err(failed)?;
     Ok((writes, reads))
-}
-
-async fn set_mark(client: &Client, name: &str, token: Option<u64>) -> Result<(), Failure> {
-    if let Some(token) = token {
-        let mark = MarkIncomplete::new(token, BENCHMARK, None);
-        client.mark_incomplete(name, &mark).await?;
-    }
-    Ok(())
-}
-
-/// Returns the snapshot's name. The metadata refuses snapshots of marked volumes, so the mark is removed meanwhile.
-async fn take_snapshot(client: &Client, name: &str, token: Option<u64>) -> Result<String, Failure> {
-    if let Some(token) = token {
-        client.mark_complete(name, &MarkComplete { token }).await?;
-    }
-    let request = CreateSnapshot { volumes: vec![name.to_owned()], name: None, ..CreateSnapshot::default() };
-    let snapshot = client.create_snapshot(&request).await?;
-    set_mark(client, name, token).await?;
-    Ok(snapshot.name)
 }
 
 /// Sends a request for one block after the other, `most` times at most. Returns the count and the IOPS.

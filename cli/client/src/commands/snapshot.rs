@@ -1,11 +1,11 @@
-//! `xsan snapshot …`, and clones.
+//! `xsan snapshot …`
 
 use super::arguments::{SnapshotName, count, name, seconds, snapshot_name};
 use super::consent::confirm;
 use super::{Failure, Output, output, retention};
 use clap::{ArgGroup, Subcommand};
 use xsan_api::client::Client;
-use xsan_api::{ChangeSchedule, CloneSnapshot, CreateSnapshot, LockSnapshot, RolledBack, SetSchedule, command};
+use xsan_api::{ChangeSchedule, CreateSnapshot, LockSnapshot, RolledBack, SetSchedule, command};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -136,8 +136,8 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
                 (None, name) => (volume, name),
                 (Some((volume, name)), None) => (volume.to_owned(), Some(name.to_owned())),
                 (Some(_), Some(_)) => {
-                    let advice = "use either VOLUME@NAME or --name".to_owned();
-                    return Err(Failure::Usage("the snapshot is named twice".into(), Some(advice)));
+                    let advice = "use either VOLUME@NAME or --name";
+                    return Err(Failure::usage("the snapshot is named twice", advice));
                 }
             };
             let volumes: Vec<String> = std::iter::once(volume).chain(others).collect();
@@ -205,11 +205,8 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
 async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, output: Output) -> Result<(), Failure> {
     let before = client.volume(volume).await?;
     let Some(new) = change.applied_to(before.schedule).filter(|new| new.every_seconds > 0) else {
-        let advice = "specify one, for example --every 1h".to_owned();
-        return Err(Failure::Usage(
-            format!("the snapshot schedule of volume {volume} needs an interval"),
-            Some(advice),
-        ));
+        let advice = "specify one, for example --every 1h";
+        return Err(Failure::usage(format!("the snapshot schedule of volume {volume} needs an interval"), advice));
     };
     let request = ChangeSchedule::to(new, change.time_zone);
     let done = client.set_snapshot_schedule(volume, &request).await?;
@@ -218,15 +215,9 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
         None => before.schedule_time_zone.clone(),
     };
     if let Some(old) = before.schedule {
-        let command = xsan_api::CommandLine::new("snapshot schedule").argument(volume).to_string();
-        retention::warn_if_shorter("snapshots", &command, old, new);
-        retention::warn_if_zone_changed(
-            "snapshots",
-            &command,
-            old,
-            before.schedule_time_zone.as_deref(),
-            zone.as_deref(),
-        );
+        let command = xsan_api::CommandLine::new("snapshot schedule").argument(volume);
+        let zones = [before.schedule_time_zone.as_deref(), zone.as_deref()];
+        retention::warn_of_change("snapshots", &command, [old, new], zones);
     }
     let SetSchedule { every_seconds, keep, daily, weekly } = new;
     let text = format!(
@@ -241,28 +232,5 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
             command!("volume attach {}", volume)
         ));
     }
-    Ok(())
-}
-
-/// `xsan volume clone`.
-pub(super) async fn make_clone(
-    client: &Client,
-    which: &SnapshotName,
-    request: CloneSnapshot,
-    output: Output,
-) -> Result<(), Failure> {
-    let text = format!("volume {} created as a clone of {which}", request.name);
-    let done = client.clone_snapshot(&which.volume, &which.snapshot, &request).await?;
-    output::done(output, &done, &text);
-    Ok(())
-}
-
-/// `xsan volume flatten`.
-pub(super) async fn flatten(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    let done = client.flatten_volume(name).await?;
-    let left = client.volume(name).await.ok().and_then(|volume| volume.borrowed_bytes);
-    let left = left.map_or_else(String::new, |left| format!(" ({} to copy)", format_bytes(left)));
-    let text = format!("flattening volume {name}{left}; `xsan job list` shows the progress");
-    output::done(output, &done, &text);
     Ok(())
 }

@@ -134,7 +134,7 @@ pub async fn run(client: Result<Client, Failure>, command: VirtCommand, output: 
     match command {
         VirtCommand::Attach { which: Which { domain, volume }, target, virtio, sector_size, when } => {
             let new = NewDisk { target, virtio };
-            let disk = guests::attach_with(&client?, &domain, &volume, new, sector_size, when.into()).await?;
+            let disk = guests::attach(&client?, &domain, &volume, new, sector_size, when.into()).await?;
             let since = if disk.live { "" } else { " from its next start" };
             let text = format!("volume {volume} is attached as disk {} of guest {domain}{since}", disk.target);
             output::done(output, &disk, &text);

@@ -8,9 +8,8 @@ use futures::future::{join, join_all};
 use maud::{Markup, html};
 use std::cmp::Reverse;
 use std::time::Duration;
-use xsan_api::BackupQuery;
 use xsan_api::text::{counted, exact_duration, in_words};
-use xsan_api::{BackupInfo, SnapshotInfo, VolumeBackup, VolumeBackups, VolumeInfo};
+use xsan_api::{BackupInfo, BackupQuery, SnapshotInfo, VolumeBackup, VolumeBackups, VolumeInfo};
 use xsan_types::format_bytes;
 
 /// A slow repository must not delay the page. A later refresh shows its backups.
@@ -27,7 +26,7 @@ pub(super) struct Backups {
 /// The backups in the named repositories, and in those of the volume's schedules.
 pub(super) async fn all_backups(cx: &Context, volume: &VolumeInfo) -> Backups {
     let (repositories, mut all, mut lists) =
-        (cx.repositories().await.unwrap_or_default(), Backups::default(), Vec::new());
+        (cx.client.list_repositories().await.unwrap_or_default(), Backups::default(), Vec::new());
     for repository in &repositories {
         let query = BackupQuery { volume_id: Some(volume.id), ..BackupQuery::default() };
         lists.push(cx.env.timeout(BACKUPS_TIMEOUT, cx.client.list_backups(&repository.name).query(&query)));
@@ -80,7 +79,7 @@ pub(super) fn timeline(cx: &Context, volume: &VolumeInfo, snapshots: &[SnapshotI
     let columns = [("Name", ""), ("Kind", ""), ("Created", ""), ("Notes", "wide"), ("Actions", "actions")];
     html! {
         @if points.is_empty() {
-            (empty("No snapshots or backups", "A snapshot lets you roll the volume back or clone it.", html! {}))
+            (empty("No snapshots or backups", "A snapshot lets you roll the volume back or clone it."))
         } @else {
             (axis(&points, cx.now_millis))
             (table("Snapshots and backups", &columns, html! { @for (at, point) in page { (row(cx, *at, point)) } }))

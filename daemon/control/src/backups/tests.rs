@@ -40,7 +40,8 @@ impl World {
 
     /// Starts the next attempt, if one is due.
     fn start(&mut self, now_millis: u64) -> Option<(u32, NodeId)> {
-        let Step::Propose(command @ BackupCommand::Start { id, attempt }) = next_step(&self.0, now_millis, false)
+        let Step::Propose(command @ Command::Backup(BackupCommand::Start { id, attempt })) =
+            next_step(&self.0, now_millis, false)
         else {
             return None;
         };
@@ -65,7 +66,7 @@ fn a_schedule_of_an_older_release_may_store_plain_text_only_if_it_did_before() {
         let (mut world, mut records) = (World::new(), raft_meta::Transaction::default());
         let encrypt =
             || Command::SetOptions { target: Target::Volume(VolumeId(1)), changes: [(ENCRYPT, Some(1))].into() };
-        if let Some(raise) = world.0.raise_command(raft_meta::format::BACKUP_TASKS_SINCE) {
+        if let Some(raise) = world.0.raise_command(raft_meta::format::FEATURE_VERSION) {
             world.apply(raise);
         }
         world.daily(1, "/nas", None);
@@ -99,7 +100,7 @@ fn a_verification_is_due_after_its_interval_resumes_on_another_node_and_delays_n
     Verification::set(&world.0, &mut records, 1, set.unwrap().as_ref());
     world.apply(records);
     let step = |world: &mut World, now| {
-        while let verification::Step::Propose(records) = verification::next_step(&world.0, now, false) {
+        while let Step::Propose(records) = verification::next_step(&world.0, now, false, None) {
             world.apply(records);
         }
         Verification::of(&world.0, 1).unwrap()
@@ -257,7 +258,7 @@ fn a_restore_is_plain_only_if_its_original_is_known_to_be() {
 fn a_schedule_that_withholds_a_volume_has_failed_only_for_that_one() {
     use raft_meta::options::{ENCRYPT, Target};
     let (mut world, mut records) = (World::new(), raft_meta::Transaction::default());
-    if let Some(raise) = world.0.raise_command(raft_meta::format::BACKUP_TASKS_SINCE) {
+    if let Some(raise) = world.0.raise_command(raft_meta::format::FEATURE_VERSION) {
         world.apply(raise);
     }
     world.apply(Command::CreateVolume { name: "vm2".parse().unwrap(), pool: PoolId(1), size: 4096, ack: None });

@@ -7,7 +7,6 @@ use std::time::Duration;
 use xsan_admin::Cluster;
 use xsan_cluster::rpc::{Handlers, Operation};
 use xsan_control::problem_events::CurrentProblems;
-use xsan_env::lock;
 
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// A status fetches the report of every volume, so a large cluster is checked less often.
@@ -16,8 +15,8 @@ const PAUSE_PER_VOLUME: Duration = Duration::from_millis(5);
 const NOTIFYING_CHECK_EVERY: Duration = Duration::from_secs(20);
 /// An idle cluster is checked this rarely, for what changes neither the metadata nor a report's version, such as a late backup.
 const QUIET_CHECK_EVERY: Duration = Duration::from_secs(600);
-/// A host checks for itself if no leader has told it for this many intervals, and twice [`QUIET_CHECK_EVERY`]. Its leader may have
-/// an older release, and a learner does not notice the loss of the quorum.
+/// A host checks for itself if no leader has told it for this many intervals, and twice [`QUIET_CHECK_EVERY`]. A learner does not
+/// notice the loss of the quorum.
 const MISSED_CHECKS_MAX: u32 = 3;
 
 /// The longest time from a change of the metadata to the next check of the problems.
@@ -31,11 +30,11 @@ pub(super) fn add_handlers(handlers: &mut Handlers, host: &Arc<Weak<Host>>) {
     handlers.on_message(Operation::Problems, move |_, problems| {
         recorder.upgrade().inspect(|host| host.record_problems(&problems));
     });
-    handlers.on(host, |host, _, request| async move { Some(host.upgrade()?.notifier.deliver(request).await) });
+    handlers.on(host, |host, _, request| async move { Some(host.upgrade()?.daemon.notifier.deliver(request).await) });
     let learner = Weak::clone(host);
     handlers.on_message(Operation::Notified, move |_, notified| {
         if let Some(host) = learner.upgrade() {
-            host.notifier.learn(notified);
+            host.daemon.notifier.learn(notified);
         }
     });
 }
@@ -44,13 +43,14 @@ impl Host {
     /// Runs until it is aborted. The leader checks for all hosts; a host without one checks for itself.
     pub(super) async fn follow_problems(self: Arc<Self>) {
         let (env, status, mut last) = (self.env(), self.group().status(), None);
+        let mut alarms = xsan_control::alarms::Alarms::default();
         loop {
             let interval = problem_check_interval(&self.view());
-            let delay = self.notifier.shortest_delay();
+            let delay = self.daemon.notifier.shortest_delay();
             env.sleep(delay.map_or(interval, |delay| interval.min(delay).min(NOTIFYING_CHECK_EVERY))).await;
             let (leads, notifies) = (self.member.leads(), delay.is_some());
             let patience = 2 * QUIET_CHECK_EVERY + MISSED_CHECKS_MAX * interval;
-            let is_informed = env.now().since(*lock(&self.problems_recorded_at)) < patience;
+            let is_informed = env.now().since(*self.problems_recorded_at.lock()) < patience;
             if !leads && is_informed && status.borrow().leader.is_some() && (!notifies || self.catch_up().await) {
                 continue;
             }
@@ -62,9 +62,10 @@ impl Host {
             }
             last = Some((env.now(), state));
             let (checked, has_quorum) = xsan_admin::status::check(&*self).await;
-            self.notifier.observe(&checked, has_quorum);
+            self.daemon.notifier.observe(&checked, has_quorum);
             let problems = CurrentProblems::of(&checked.problems);
             if self.member.leads() {
+                leader::Leader::publish(&*self, alarms.update(&checked));
                 self.member.broadcast(Operation::Problems, &problems);
             }
             self.record_problems(&problems);
@@ -72,7 +73,10 @@ impl Host {
     }
 
     fn record_problems(&self, problems: &CurrentProblems) {
-        *lock(&self.problems_recorded_at) = self.env().now();
-        self.events.record(self.env().wall_millis(), self.events.inspect(|log| problems.missing_from(log)));
+        *self.problems_recorded_at.lock() = self.env().now();
+        self.daemon
+            .logs
+            .events
+            .record(self.env().wall_millis(), self.daemon.logs.events.inspect(|log| problems.missing_from(log)));
     }
 }

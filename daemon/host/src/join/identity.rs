@@ -11,6 +11,8 @@ use xsan_wire::Tls;
 
 /// Name of the file in a node's directory.
 pub const FILE: &str = xsan_api::node_dir::IDENTITY_FILE;
+/// The mode of a file with a key.
+pub(super) const SECRET_MODE: u32 = 0o600;
 
 /// A member's identity. The key never leaves the host.
 #[derive(Clone, Serialize, Deserialize)]
@@ -31,9 +33,6 @@ pub struct Identity {
 
 impl Identity {
     /// The identity in `dir`; `None`: it is of no member.
-    ///
-    /// # Errors
-    /// It cannot be read.
     pub fn read(dir: &Path) -> Result<Option<Self>, ClusterError> {
         let path = dir.join(FILE);
         let text = match input::read(&path, input::SMALL_FILE_BYTES_MAX) {
@@ -51,25 +50,19 @@ impl Identity {
         })
     }
 
-    /// The identity that `text` says.
-    ///
-    /// # Errors
-    /// It is none.
+    /// Parses the content of the file.
     pub fn parse(text: &[u8]) -> Result<Self, serde_json::Error> {
         serde_json::from_slice(text)
     }
 
-    /// Makes the node of `dir` a member, durably.
-    ///
-    /// # Errors
-    /// The operating system's.
-    pub fn write(&self, dir: &Path) -> Result<(), ClusterError> {
-        write_secret(&dir.join(FILE), &self.text())
-    }
-
-    /// The text that says it, with its key.
+    /// The content of the file, including the key.
     pub fn text(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).unwrap_or_default()
+    }
+
+    /// Makes the node of `dir` a member, durably.
+    pub fn write(&self, dir: &Path) -> Result<(), ClusterError> {
+        xsan_storage::files::replace(&dir.join(FILE), &self.text(), SECRET_MODE)
     }
 
     /// Its TLS.
@@ -80,12 +73,4 @@ impl Identity {
         Tls::new(env, self.cluster, &self.authority, &self.certificate, &self.key)
             .map_err(|error| ClusterError::Invalid(format!("{FILE}: {error}")))
     }
-}
-
-/// Replaces a file that only its owner may read, durably.
-///
-/// # Errors
-/// The operating system's.
-pub fn write_secret(path: &Path, bytes: &[u8]) -> Result<(), ClusterError> {
-    xsan_storage::files::replace(path, bytes, 0o600)
 }

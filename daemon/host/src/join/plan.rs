@@ -4,7 +4,7 @@
 use super::messages::BroughtDisk;
 use super::new_disks::check_count;
 use raft_meta::disks::superseding_stamp;
-use raft_meta::{Candidacy, DeviceRecord, MetaState, NodeState};
+use raft_meta::{Candidacy, DeviceRecord, MetaState, Name, NodeState};
 use std::collections::BTreeMap;
 use xsan_api::command;
 use xsan_cluster::error::ClusterError;
@@ -20,11 +20,11 @@ pub(super) struct Plan {
     pub warnings: Vec<String>,
 }
 
-/// `disks`: how many the host has, if it said so. `brought`: those that hold devices of the cluster.
+/// `disks`: how many the host has. `brought`: those that hold devices of the cluster.
 pub(super) fn plan(
     view: &MetaState,
     candidacy: &Candidacy,
-    disks: Option<usize>,
+    disks: usize,
     brought: &[BroughtDisk],
 ) -> Result<Plan, ClusterError> {
     let own = match candidacy.replaces {
@@ -51,7 +51,7 @@ pub(super) fn plan(
     let is_absent = |device: &DeviceId| brought.iter().all(|disk| disk.device != *device);
     let absent: Vec<DeviceId> = inherited(view, old).map(|device| device.id).filter(is_absent).collect();
     let kept = brought.len() - plan.moved.len();
-    let blanks = disks.map_or(absent.len(), |disks| disks.saturating_sub(brought.len()));
+    let blanks = disks.saturating_sub(brought.len());
     if kept > 0 && blanks == 0 {
         plan.warnings.extend(absent.iter().map(|device| {
             format!(
@@ -91,13 +91,9 @@ fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, Clus
             format!("{name} is not down, so it cannot be replaced")
         }
         Some(old) if (&old.host, &old.rack, &old.zone) != (&candidacy.host, &candidacy.rack, &candidacy.zone) => {
-            let flags = [("host", Some(&old.host)), ("rack", old.rack.as_ref()), ("zone", old.zone.as_ref())];
-            let flags: Vec<String> =
-                flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag} {}", value?))).collect();
-            format!(
-                "a replacement of {name} must have the same host, rack and zone: pass exactly `{}`",
-                flags.join(" ")
-            )
+            let (rack, zone) = (old.rack.as_ref().map(Name::as_str), old.zone.as_ref().map(Name::as_str));
+            let flags = super::location_flags(old.host.as_str(), rack, zone);
+            format!("a replacement of {name} must have the same host, rack and zone: pass exactly `{flags}`")
         }
         Some(old) => return Ok(old.id),
     };
@@ -107,7 +103,7 @@ fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, Clus
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_meta::{Command, Name, Outcome};
+    use raft_meta::{Command, Outcome};
     use xsan_types::ClusterId;
 
     #[test]
@@ -120,19 +116,9 @@ mod tests {
             view.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
         }
         view.apply(&Command::LoseDevice { device: lost }).expect("given up");
-        let candidacy = Candidacy {
-            token: None,
-            now_millis: 0,
-            name: name.clone(),
-            host: name,
-            rack: None,
-            zone: None,
-            address: "127.0.0.1:1".to_owned(),
-            public_key: Default::default(),
-            replica: 9,
-            replaces: true,
-        };
-        let plan = plan(&view, &candidacy, Some(1), &[]).expect("one disk is enough");
+        let candidacy =
+            Candidacy { name: name.clone(), host: name, replaces: true, ..crate::join::tests::candidacy([0; 32]) };
+        let plan = plan(&view, &candidacy, 1, &[]).expect("one disk is enough");
         assert_eq!(plan.blank.into_keys().collect::<Vec<_>>(), [kept]);
     }
 }

@@ -9,7 +9,7 @@ pub mod trash;
 
 use raft_meta::{Command, MetaState, NodeState, Outcome, RaftGroup};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use xsan_cluster::Done;
 use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::events::News;
@@ -17,6 +17,7 @@ use xsan_cluster::maps::answers;
 use xsan_cluster::report::{Detail, NodeReport, ReportCache, Reports, Versions};
 use xsan_control::absence::Absences;
 use xsan_control::rebalance::Rebuilds;
+use xsan_env::Mutex;
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{Env, Moment};
 use xsan_serving::volumes::VolumeManager;
@@ -33,8 +34,8 @@ pub struct LeaderState {
 
 impl LeaderState {
     /// For how many seconds devices have been offline; empty unless this process leads.
-    pub fn away(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
-        self.absences.lock().unwrap_or_else(PoisonError::into_inner).reported(now)
+    pub(crate) fn offline_seconds(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
+        self.absences.lock().reported(now)
     }
 }
 
@@ -65,7 +66,7 @@ pub trait Leader: Send + Sync + 'static {
 }
 
 /// The nodes that may respond. One that is marked down may still serve guests.
-fn reporting(view: &MetaState) -> Vec<NodeId> {
+pub(crate) fn reporting(view: &MetaState) -> Vec<NodeId> {
     view.nodes
         .values()
         .filter(|node| answers(node.state) || node.state == NodeState::Down)

@@ -2,21 +2,19 @@
 //! missing shards, and closes them again. Nothing is opened while all volumes are known to be healthy.
 
 use super::{Leader, absence, cached_reports, rebalance, report_versions};
-use lsm_block::SegmentStore;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, ReplicaId};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::changes::Cursor;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Detail, Finding, PlainData, Versions, space};
-use xsan_control::events::Watch;
 use xsan_control::repair::{
     BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairProgress, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates_in,
     check_spacing, is_unused, silent, wants_owner,
 };
-use xsan_env::Moment;
+use xsan_env::Mutex;
 use xsan_serving::volumes::{Attached, VolumeManager};
 use xsan_types::{ErrorKind, VolumeId};
 
@@ -36,18 +34,18 @@ async fn wait_until_leader(process: &dyn Leader) -> Option<ReplicaId> {
 pub async fn run(process: Arc<dyn Leader>) {
     let mut applied = process.group().subscribe();
     let queue = Arc::new(Mutex::new(RepairQueue::default()));
-    let (mut watch, mut silence) = (Watch::default(), SilentNodes::default());
+    let mut silence = SilentNodes::default();
     let mut cursor = Cursor::default();
     while let Some(leader) = wait_until_leader(&*process).await {
         applied.borrow_and_update();
         cursor.advance(&process.group().view());
-        let Checked { repeats, has_new_limits, versions } = check(&*process, &queue, &mut watch, &mut silence).await;
+        let Checked { repeats, has_new_limits, versions } = check(&*process, &queue, &mut silence).await;
         let now = process.env().now();
-        while let Some(entry) = next(&queue, now) {
+        for entry in std::iter::from_fn(|| queue.lock().next(now)) {
             let work = work(Arc::clone(&process), Arc::clone(&queue), entry, leader);
             drop(process.env().spawn("idle repair", work));
         }
-        let due = lock(&queue).next_look(now);
+        let due = queue.lock().next_look(now);
         // The check may have used outdated copies of the reports, and no change of the metadata need follow.
         let pause = due.unwrap_or(if repeats || versions.is_some() { BUSY_INTERVAL } else { QUIET_INTERVAL });
         // Guests may be waiting for their next allowance.
@@ -99,21 +97,8 @@ struct Checked {
     versions: Option<Versions>,
 }
 
-fn lock(queue: &Mutex<RepairQueue>) -> MutexGuard<'_, RepairQueue> {
-    queue.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn next(queue: &Mutex<RepairQueue>, now: Moment) -> Option<(VolumeId, Ownership)> {
-    lock(queue).next(now)
-}
-
 /// Collects reports and updates the queue.
-async fn check(
-    process: &dyn Leader,
-    queue: &Mutex<RepairQueue>,
-    watch: &mut Watch,
-    silence: &mut SilentNodes,
-) -> Checked {
+async fn check(process: &dyn Leader, queue: &Mutex<RepairQueue>, silence: &mut SilentNodes) -> Checked {
     let view = process.group().view();
     let versions = report_versions(process, &view);
     let reports = cached_reports(process, &view, Detail::All).await;
@@ -124,12 +109,12 @@ async fn check(
             tracing::info!(?step, %error, "cannot apply a policy to a volume yet; will retry");
         }
     }
-    let since = rebalance::rebuilt_since(process, &view, &reports);
+    let since = rebalance::rebuilds(process, &view, &reports).since();
     let now = process.env().now();
     let silent = silent(&view, &reports);
     silence.learn(now, &silent);
     silence.is_awaited =
-        view.pools.keys().any(|pool| process.memory().space.spaces().round_began(*pool, now).is_some());
+        view.pools.keys().any(|pool| process.memory().space.spaces.lock().round_began(*pool, now).is_some());
     if silence.gives_up_a_server(now, &view) {
         // The version of a cached report does not cover its links.
         silence.hear(now, &process.reports(Arc::clone(&view)).await);
@@ -138,7 +123,6 @@ async fn check(
     // The last owner may restart and forget its finding.
     findings.for_each(|finding| process.volumes().findings().note(finding.clone()));
     let mut known = Known::new(&view, reports.all());
-    process.publish(watch.news(&view, &known, &reports));
     process.volumes().growths().look(now, &view, &known);
     let limits = xsan_cluster::reserve::update(&view, &known);
     let has_new_limits = limits.is_some();
@@ -153,7 +137,7 @@ async fn check(
         known.since(pool.id, pool.map_epoch);
     }
     known.recheck_before(process.volumes().findings().due_before_millis());
-    let mut spaces = process.memory().space.spaces();
+    let mut spaces = process.memory().space.spaces.lock();
     spaces.note_pressure(&view, &known);
     let candidates = match process.volumes().refuse_on_witness() {
         Ok(()) => candidates_in(&spaces, &view, &known, &reports, silence, now, process.env().wall_millis()),
@@ -162,9 +146,9 @@ async fn check(
     };
     spaces.note_queued(&view, candidates.iter().filter(|(_, need)| need.is_awaited).map(|(id, _)| *id).collect(), now);
     drop(spaces);
-    lock(queue).set_devices(view.devices.len());
-    lock(queue).learn(now, view.epoch, &candidates);
-    let any_offline = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();
+    queue.lock().set_devices(view.devices.len());
+    queue.lock().learn(now, view.epoch, &candidates);
+    let any_offline = process.memory().absences.lock().any();
     let is_taking_over = reports.all().any(|report| !report.taking.is_empty());
     let has_work = has_new_limits || !steps.is_empty() || !view.set_aside.is_empty();
     let is_unsettled = any_offline || is_taking_over || !silent.is_empty() || has_work;
@@ -183,10 +167,10 @@ async fn work(
 ) {
     let (mut id, mut seen) = entry;
     loop {
-        process.memory().space.spaces().note_opened(id, process.env().now());
-        let only_reclaims = lock(&queue).only_reclaims(id);
+        process.memory().space.spaces.lock().note_opened(id, process.env().now());
+        let only_reclaims = queue.lock().only_reclaims(id);
         let outcome = repair_volume(&*process, id, seen, only_reclaims).await;
-        process.memory().space.spaces().note_tried(id, outcome.is_err(), process.env().now());
+        process.memory().space.spaces.lock().note_tried(id, outcome.is_err(), process.env().now());
         let made_progress = match outcome {
             Ok(made_progress) => made_progress,
             Err(ClusterError::Closing) => false,
@@ -198,10 +182,10 @@ async fn work(
             }
         };
         let now = process.env().now();
-        lock(&queue).ended(now, id, made_progress);
+        queue.lock().ended(now, id, made_progress);
 
         let is_led_by_same = process.group().status().borrow().leader == Some(leader);
-        let Some(another) = is_led_by_same.then(|| next(&queue, now)).flatten() else { return };
+        let Some(another) = is_led_by_same.then(|| queue.lock().next(now)).flatten() else { return };
         (id, seen) = another;
     }
 }
@@ -233,7 +217,7 @@ async fn repair_volume(
         let is_held = |volume| space(&status).is_held_elsewhere(volume);
         let moves = view.leaving.contains_key(&id) && !view.volume(id).is_some_and(is_held);
         let shortage =
-            view.volume(id).and_then(|volume| process.memory().space.spaces().shortage(&view, volume, env.now()));
+            view.volume(id).and_then(|volume| process.memory().space.spaces.lock().shortage(&view, volume, env.now()));
         let reclaims = space(&status)
             .account
             .zip(shortage)
@@ -241,7 +225,7 @@ async fn repair_volume(
         if reclaims {
             attached.volume.reclaim();
         }
-        let cleans = (reclaims || space(&status).needs_cleaning(&view)) && status.segments_lost == 0;
+        let cleans = (reclaims || !space(&status).is_settled) && status.segments_lost == 0;
         let plain = PlainData::of(&attached.volume).unwrap_or_default();
         let encrypts = view.is_converting(id) && !view.volume(id).is_some_and(|volume| plain.is_held(&view, volume));
         let has_work = status.cooling_bytes > 0 || moves || encrypts || cleans || wants_owner(&view, id);
@@ -277,7 +261,7 @@ async fn repair_volume(
                 tracing::info!(volume = attached.name(), %error, "cannot write a checkpoint after repairing an idle volume");
             }
             if attached.volume.status().counters.useful_passes > 0 {
-                process.memory().space.spaces().note_reclaimed(&view, id);
+                process.memory().space.spaces.lock().note_reclaimed(&view, id);
             }
             let took = env.now().since(began);
             if volumes.end_repair(id).await? {

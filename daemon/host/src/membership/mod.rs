@@ -9,9 +9,8 @@ mod introduction;
 pub(crate) mod new_addresses;
 pub(crate) mod rejoin;
 
-pub use introduction::NewAddress;
-
 use self::detection::{Beats, Heartbeat};
+use self::introduction::NewAddress;
 use self::new_addresses::NewAddresses;
 use crate::join::identity::Identity;
 use raft_meta::detector::Options;
@@ -19,7 +18,7 @@ use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, MetaState, NodeState, ReplicaId};
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::MetadataRole;
 use xsan_cluster::connectivity::LinkProber;
@@ -29,6 +28,7 @@ use xsan_cluster::rpc::{self, Handlers, Operation};
 use xsan_cluster::ticks::until_next;
 use xsan_cluster::{Member, request};
 use xsan_control::leadership::Leadership;
+use xsan_env::Mutex;
 use xsan_serving::Serving;
 use xsan_types::NodeId;
 
@@ -97,7 +97,7 @@ impl Membership {
 
     /// Gives the links the addresses and replicas of the other nodes.
     pub fn learn(&self, view: &MetaState) {
-        let new = self.new_addresses.lock().clone();
+        let new = self.new_addresses.addresses.lock().clone();
         let recorded = view.hosts.nodes.iter().map(|(node, record)| (node, &record.address));
         for (&node, address) in recorded.filter(|(node, _)| !new.contains_key(*node)).chain(&new) {
             if !self.member.is(node) {
@@ -113,11 +113,7 @@ impl Membership {
     }
 
     /// Sends one heartbeat to the leader.
-    pub fn send_heartbeat(&self, disk_silent_for: Duration, leaving: bool) {
-        self.send(disk_silent_for, leaving, None);
-    }
-
-    fn send(&self, disk_silent_for: Duration, leaving: bool, report: Option<ReportVersion>) {
+    pub fn send_heartbeat(&self, disk_silent_for: Duration, leaving: bool, report: Option<ReportVersion>) {
         let leader_of = |status: &Status| Some(status.members.get(&status.leader?)?.node);
         let (leader, now) = (leader_of(&self.member.group.status().borrow()), self.member.env.now());
         let Some(leader) = leader.filter(|leader| !self.links.is_isolated(*leader)) else { return };
@@ -140,7 +136,7 @@ impl Membership {
     ) {
         loop {
             let (disk_silent_for, report) = state().await;
-            self.send(disk_silent_for, false, Some(report));
+            self.send_heartbeat(disk_silent_for, false, Some(report));
             self.exchange_contacts();
             self.member.env.sleep(until_next(&self.member.env, Options::default().beat_every)).await;
         }

@@ -6,8 +6,8 @@ use futures::FutureExt;
 use lsm_block::store::stand_ins::{id_of, original};
 use lsm_block::store::{CopyOf, Holes, SegmentStore, StoreError};
 use std::sync::Arc;
-use xsan_pool::{HomeStore, Pools, Protection, StandIns};
-use xsan_types::{Epoch, Incarnation, MemberRef, Random, Scheme, SetId, ShardId, ShardIndex};
+use xsan_pool::{HomeStore, Protection, StandIns};
+use xsan_types::{Incarnation, MemberRef, Random, Scheme, SetId, ShardId, ShardIndex};
 
 const BYTES: usize = 300_000;
 
@@ -28,9 +28,8 @@ fn rs(k: u8, m: u8) -> Scheme {
 impl Outage {
     fn new(scheme: Scheme, spare: usize, offline: &[usize]) -> Self {
         let mut cluster = Cluster::new(scheme, spare);
-        cluster.update(|view| view.stand_ins = StandIns::IfSpace);
         cluster.take_down(offline);
-        let store = HomeStore::new(Pools::default(), Arc::new(cluster.pool.clone()), Epoch(1));
+        let store = crate::cluster::store_of(&cluster.pool);
         Self { cluster, store, body: Random::new(1).bytes(BYTES) }
     }
 
@@ -45,7 +44,7 @@ impl Outage {
     }
 
     async fn fill(&self, missing: &[usize]) -> Result<Holes, StoreError> {
-        self.store.fill_holes(segment(1), BYTES as u64, holes(missing)).await
+        self.store.repair_holes(segment(1), BYTES as u64, holes(missing)).await
     }
 
     async fn read(&self) -> Result<(), StoreError> {
@@ -174,7 +173,7 @@ impl Outage {
         // Until the first write, all seals count as those of a takeover.
         let member =
             MemberRef { device: device(0), volume, set: SetId { generation, number: 0 }, incarnation: Incarnation(0) };
-        drop(self.store.append_with(member, segment(1), 0, aligned(&[0; 4096]), false));
+        drop(self.store.append(member, segment(1), 0, aligned(&[0; 4096]), false));
         self.store.choose_pg(segment(1).volume, 1);
     }
 
@@ -251,7 +250,7 @@ async fn a_full_pool_keeps_its_stand_ins() {
     outage.cluster.update(|view| view.devices.values_mut().filter(|it| it.up).for_each(|it| it.is_full = true));
     outage.waive();
     // Fake nodes answer at once: the first poll gets as far as the wait.
-    assert!(outage.store.room().now_or_never().is_none());
+    assert!(outage.store.wait_for_space().now_or_never().is_none());
     assert_eq!((outage.stand_ins(), outage.store.protection().unprotected), (2, 0));
 }
 

@@ -59,7 +59,7 @@ impl World {
     pub fn new(seed: u64) -> Self {
         let mut dice = Random::new(seed);
         let store = MemoryStore::new(MemoryConfig { seed, ..MemoryConfig::default() });
-        // Small pages for deep trees; with and without runs; with and without room in the cache.
+        // Small pages for deep trees; with and without runs; with and without space in the cache.
         let runs = dice.below(2) == 0;
         let policy = Policy {
             rewrite_bytes_free: if runs { 0 } else { 1 << 20 },
@@ -153,7 +153,7 @@ impl World {
             copies.push(Change::Data { lba, version, place });
         }
         if !copies.is_empty() {
-            self.index.segment_sealed(sealed(number), Vec::new());
+            self.index.list_segment(sealed(number), &[], Protection::Plain);
             self.apply(&copies);
         }
     }
@@ -197,7 +197,7 @@ impl World {
     /// Some positions may be missing.
     fn seal_one(&mut self, number: u64) {
         let missing = self.positions();
-        self.index.segment_sealed(sealed(number), missing);
+        self.index.list_segment(sealed(number), &missing, Protection::Plain);
     }
 
     fn positions(&mut self) -> Vec<ShardIndex> {
@@ -223,10 +223,6 @@ impl World {
 
     /// `false`: the process ends before the register answers.
     pub fn checkpoint(&mut self) -> bool {
-        // As after a takeover, the first checkpoints may lack the permission.
-        if !self.next_number.is_multiple_of(4) {
-            self.index.allow_corrections();
-        }
         let border = self.next_number;
         self.rotate();
         self.index.freeze();
@@ -245,7 +241,7 @@ impl World {
             next += 1;
             name(next - 1)
         };
-        let upkeep = [Upkeep::Due, Upkeep::Room, Upkeep::Later, Upkeep::All][self.dice.below(4) as usize];
+        let upkeep = [Upkeep::Due, Upkeep::Space, Upkeep::Later, Upkeep::All][self.dice.below(4) as usize];
         let mut built = now(self.index.build_checkpoint(border, upkeep, &mut names));
         self.store.clear_plans();
         if built.is_err() && self.dice.below(2) == 0 {
@@ -296,7 +292,7 @@ impl World {
         }
         for number in numbers {
             self.index.apply(&self.log[&number]);
-            self.index.segment_sealed(sealed(number), Vec::new());
+            self.index.list_segment(sealed(number), &[], Protection::Plain);
         }
         self.sealing.clear();
         self.late.clear();
@@ -422,7 +418,7 @@ impl World {
     fn check_trees(&self, stored: &Index) {
         let (roots, mut alive) = (Arc::clone(&stored.state().roots), BTreeMap::<u64, u64>::new());
         for tree in &roots.root.trees {
-            let mut cursor = overlay::TreeCursor::new(stored.pages(), Arc::clone(&roots), tree);
+            let mut cursor = overlay::TreeCursor::new(&stored.pages_of(Arc::clone(&roots)), tree, 0);
             let items: Vec<_> = std::iter::from_fn(|| now(cursor.next()).expect("a page")).collect();
             assert!(
                 items.is_sorted_by(|a, b| a.end <= b.start)
@@ -467,7 +463,7 @@ fn index_with_runs(store: &MemoryStore) -> Index {
 
 fn checkpoint(index: &Index, changes: &[Change], number: u64) {
     index.apply(changes);
-    index.segment_sealed(sealed(number), Vec::new());
+    index.list_segment(sealed(number), &[], Protection::Plain);
     index.freeze();
     now(index.build_checkpoint(number + 1, Upkeep::Due, &mut || name(number + 1))).expect("a checkpoint");
     index.install();
@@ -504,7 +500,7 @@ fn a_stale_copy_does_not_count_when_the_trees_are_zeroed_as_a_whole() {
     let index = index_with_runs(&MemoryStore::new(MemoryConfig::default()));
     checkpoint(&index, &[data(5, 1, 1, 0), data(900, 2, 1, 1), zeroes(900, 1, 3, 1)], 1);
     index.apply(&[zeroes(0, 10, 4, 3), data(900, 2, 4, 0)]);
-    index.segment_sealed(sealed(4), Vec::new());
+    index.list_segment(sealed(4), &[], Protection::Plain);
     checkpoint(&index, &[], 3);
     let mut found = Vec::new();
     now(index.lookup(BlockRange { start: Lba(900), count: 1 }, &mut found)).expect("a look-up");

@@ -125,7 +125,7 @@ impl Checkpointer {
         let written = self.bytes_since(written_bytes);
         // Until a checkpoint, overwritten blocks that a snapshot keeps are reported as garbage.
         let noticeable = (shared.index.stored_bytes() / NOTICEABLE_DIVISOR).max(shared.tuning.segment_bytes / 16);
-        let is_pinned = shared.index.can_pack() && shared.index.newest_pin() > 0;
+        let is_pinned = shared.index.newest_pin() > 0;
         let needs_memory = !shared.memory.keeps_idle_deltas() && shared.index.delta_bytes() > 0;
         written >= RECLAIM_BYTES
             || needs_memory
@@ -175,7 +175,7 @@ impl Checkpointer {
     /// Schedules an immediate checkpoint that frees space, unless a caller has chosen what the next one merges.
     pub(super) fn schedule_for_space(&mut self, cx: &Context) {
         if self.upkeep == Upkeep::Due {
-            self.upkeep = Upkeep::Room;
+            self.upkeep = Upkeep::Space;
         }
         self.schedule(cx, Duration::ZERO);
     }
@@ -212,7 +212,7 @@ impl Checkpointer {
     /// of a witness on stand-ins for shards that are no longer missing.
     pub(super) fn note_repairs(&mut self, cx: &Context, before: usize) {
         let degraded = cx.shared.index.hole_count();
-        self.has_new_repairs |= degraded < before && cx.shared.store.has_witness();
+        self.has_new_repairs |= degraded < before && !cx.shared.store.witness_devices().is_empty();
         if self.has_new_repairs {
             self.schedule(cx, if degraded == 0 { Duration::ZERO } else { REPAIRS_WITHIN });
         }
@@ -266,7 +266,7 @@ impl Checkpointer {
         if upkeep == Upkeep::Later {
             self.postpone_steps(cx);
         }
-        cx.spawn("volume-checkpoint", Event::CheckpointBuilt(Err(VolumeError::Closed)), async move {
+        cx.spawn("volume-checkpoint", None, Event::CheckpointBuilt(Err(VolumeError::Closed)), async move {
             let result = shared.index.build_checkpoint(border, upkeep, &mut || shared.new_index_name()).await;
             Event::CheckpointBuilt(result.map_err(VolumeError::from))
         });

@@ -4,15 +4,15 @@ use super::encrypt::Draft;
 use super::pack::{self, Candidate, Member, SURVEYED_AT_ONCE};
 use crate::error::VolumeError;
 use crate::index::{Change, Forward, Found, Index, IndexError, Place, SegmentLocation};
-use crate::segment::Footer;
 use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::compressed::Saving;
 use crate::segment::map::{BlockMap, MEMBER_POSITIONS_MAX};
 use crate::segment::tags::{PAGE_TAGS, Protection, Tags};
+use crate::segment::{BLOCK, Footer};
 use crate::store::{CopyOf, Holes, Permit, StoreError, WantedBy, Work};
 use crate::volume::read::confirm;
 use crate::volume::segments::compression::compress;
-use crate::volume::segments::footers::{BlockRef, describe_moved, encode_footer};
+use crate::volume::segments::footers::{BlockRef, describe_moved, encode_footer, newest_by_address};
 use crate::volume::segments::reader::{Blocks, Contents, Description, SegmentReader};
 use crate::volume::shared::Shared;
 use futures::future::try_join_all;
@@ -24,7 +24,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use xsan_env::{Buf, BufMut, yield_now};
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, ErrorKind, SealedSegment, SegmentName, Version, crc32c};
 
-const BLOCK: usize = BLOCK_BYTES as usize;
 /// Live blocks that lie so near to each other are read at once, with the dead ones between them: another call costs more.
 const GAP_BLOCKS: u32 = 4;
 /// The same in a plain segment, where the dead ones need not be verified.
@@ -37,7 +36,7 @@ const BLOCKS_AT_ONCE: usize = 4 * SPAN_BLOCKS as usize;
 /// A copy is gathered in units of its stripe, which the seal need not copy again.
 const PIECE_BLOCKS: usize = UNIT_BLOCKS as usize;
 /// Look-ups between two chances for other tasks.
-const LOOKUPS_PER_TURN: usize = 256;
+const LOOKUPS_PER_YIELD: usize = 256;
 /// A segment is not packed for less than this fraction of its blocks.
 const GAIN_DIVISOR: u64 = 64;
 
@@ -130,8 +129,8 @@ pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>, needs_garbage: bo
             match read_members(shared, (!members.are_packed).then_some(number), &members.segments, &mut known).await {
                 Ok(read) => read,
                 // It will be readable again.
-                Err(VolumeError::Store(away @ (StoreError::Bucket { .. } | StoreError::Unlocated))) => {
-                    return Err(away.into());
+                Err(VolumeError::Store(offline @ (StoreError::Bucket { .. } | StoreError::Unlocated))) => {
+                    return Err(offline.into());
                 }
                 Err(error) => {
                     survey.met_unavailable |= error.kind() == ErrorKind::Unavailable;
@@ -198,18 +197,8 @@ async fn read_members(
         let contents = shared.reader.contents(listed, known.take()).await?;
         let blocks = contents.blocks();
         let Contents { location: found, stored, map } = contents;
-        read.push((
-            Victim {
-                emptied,
-                listed,
-                found,
-                map,
-                crcs: Arc::clone(&stored.crcs),
-                tags: Arc::clone(&stored.tags),
-                prefetched: Mutex::default(),
-            },
-            blocks,
-        ));
+        let (crcs, tags) = (Arc::clone(&stored.crcs), Arc::clone(&stored.tags));
+        read.push((Victim { emptied, listed, found, map, crcs, tags, prefetched: Mutex::default() }, blocks));
         *known = Some(stored);
         yield_now().await;
     }
@@ -217,13 +206,12 @@ async fn read_members(
 }
 
 /// Those blocks that the index finds where they are, in the order of their addresses.
-async fn alive(index: &Index, mut blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>, IndexError> {
-    // A block that was written twice lies there twice: only the newer one can be alive, or the later one of equal versions.
-    blocks.sort_unstable_by_key(|block| (block.lba, Reverse((block.version, block.place.position))));
-    blocks.dedup_by_key(|block| block.lba);
+async fn alive(index: &Index, blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>, IndexError> {
+    // A block that was written twice lies there twice, and only one can be alive.
+    let blocks = newest_by_address(blocks);
     let mut alive = Vec::with_capacity(blocks.len());
     let mut found = Vec::new();
-    for (turn, run) in blocks.chunk_by(|a, b| a.lba.0 + 1 == b.lba.0).enumerate() {
+    for (done, run) in blocks.chunk_by(|a, b| a.lba.0 + 1 == b.lba.0).enumerate() {
         let range = BlockRange { start: run[0].lba, count: run.len() as u64 };
         if !index.try_lookup(range, &mut found) {
             index.lookup(range, &mut found).await?;
@@ -231,7 +219,7 @@ async fn alive(index: &Index, mut blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>
         let is_there =
             |(block, found): &(&BlockRef, &Found)| matches!(found, Found::Data { place, .. } if *place == block.place);
         alive.extend(run.iter().zip(&found).filter(is_there).map(|(block, _)| *block));
-        if turn % LOOKUPS_PER_TURN == LOOKUPS_PER_TURN - 1 {
+        if done % LOOKUPS_PER_YIELD == LOOKUPS_PER_YIELD - 1 {
             yield_now().await;
         }
     }
@@ -293,14 +281,14 @@ pub(super) async fn draft(
 /// Seals blocks whose index entries move to segment `name`.
 pub(super) async fn seal_moved(shared: &Shared, name: SegmentName, mut draft: Draft) -> Result<Copy, VolumeError> {
     draft.encrypt(shared).await?;
-    let (footer, changes) = describe_moved(name, &draft.blocks);
+    let (footer, changes) = describe_moved(name, &draft.blocks, std::mem::take(&mut draft.tags));
     Ok(Copy { changes, ..seal(shared, &footer, draft).await? })
 }
 
 /// Seals a copy or a pack with its footer.
 pub(super) async fn seal(shared: &Shared, footer: &Footer, draft: Draft) -> Result<Copy, VolumeError> {
-    let Draft { blocks, tags, mut body, is_compressed, sources } = draft;
-    let (tail, sealed) = encode_footer(shared, footer, &tags);
+    let Draft { blocks, mut body, is_compressed, sources, .. } = draft;
+    let (tail, sealed) = encode_footer(&shared.buffers, footer);
     body.push(tail);
     let (sealed, body) = match is_compressed {
         // What is compressed stays so: else a copy could take more space than its sources free.
@@ -310,7 +298,7 @@ pub(super) async fn seal(shared: &Shared, footer: &Footer, draft: Draft) -> Resu
     };
     // A pack that has only maps must not count as plain data.
     let has_only_maps = blocks.is_empty() && shared.cipher.is_enabled();
-    let protection = if has_only_maps { Protection::Encrypted } else { Protection::of(footer, &tags) };
+    let protection = if has_only_maps { Protection::Encrypted } else { Protection::of(footer) };
     // Each seal frees its journal for the next one.
     let unsealed_bytes = shared.open.size().1.min(shared.tuning.segment_bytes);
     let holes = shared.store.seal_copy(sealed.name, body, CopyOf { sources, unsealed_bytes }).await?;
@@ -325,7 +313,7 @@ pub(super) async fn prefetch(
 ) -> Result<Permit, VolumeError> {
     // These were overwritten before the last copy.
     victims.values().for_each(|victim| victim.prefetched().clear());
-    let permit = shared.store.turn(Work::Cooling).await;
+    let permit = shared.store.admit(Work::Cooling).await;
     confirm(shared).await?;
     // What is listed from here on is not deleted while the token is held (R5).
     let _reading = shared.read_token();

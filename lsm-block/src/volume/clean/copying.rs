@@ -52,7 +52,7 @@ impl Cleaner {
         } else if volume.checkpoints.is_idle() {
             self.stage = Stage::Preparing;
             let work = if self.is_under_pressure() { Work::UrgentCleaning } else { Work::Cleaning };
-            volume.cx.push(volume.cx.shared.store.turn(work).map(Step::Permit).map(self.step_event()));
+            volume.cx.push(volume.cx.shared.store.admit(work).map(Step::Permit).map(self.step_event()));
         } else {
             self.stage = Stage::Waiting;
         }
@@ -85,7 +85,7 @@ impl Cleaner {
 
     /// Whether a snapshot was taken since the victims were chosen. Copies would duplicate blocks that it shares.
     fn are_survivors_pinned(&self, shared: &Shared) -> bool {
-        !self.survivors.is_empty() && shared.index.can_pack() && shared.index.newest_pin() > self.newest_pin
+        !self.survivors.is_empty() && shared.index.newest_pin() > self.newest_pin
     }
 
     pub(super) fn copy(&mut self, volume: &mut Handles, permit: Permit) {
@@ -140,7 +140,7 @@ impl Cleaner {
             Step::Copied(name, copy.unwrap_or(Err(VolumeError::TimedOut)))
         };
         let failed = self.step_event()(Step::Copied(name, Err(StoreError::Internal.into())));
-        volume.cx.spawn_elsewhere("volume-cleaning", name.number, failed, work.map(self.step_event()));
+        volume.cx.spawn("volume-cleaning", Some(name.number), failed, work.map(self.step_event()));
         self.copy_next(volume);
     }
 
@@ -156,7 +156,7 @@ impl Cleaner {
             Ok(None) => None,
             Ok(Some(copy)) if self.is_redundant_enough(shared, &copy) => {
                 self.copied_bytes += copy.sealed.bytes;
-                shared.is_stuck.store(false, Ordering::Relaxed);
+                shared.jobs.is_stuck.store(false, Ordering::Relaxed);
                 enter(shared, copy);
                 self.continue_rewrite(shared);
                 None
@@ -201,7 +201,7 @@ impl Cleaner {
     fn may_copy_degraded(&self, shared: &Shared, shards: usize, needed: usize) -> bool {
         // The little space of the witness is better spent on guests' writes.
         let is_due = if shared.store.relies_on_witness() { self.is_urgent() } else { self.is_under_pressure() };
-        is_due && shared.store.protects_copies() && shards >= needed
+        is_due && shards >= needed
     }
 
     /// A copy replaces its sources only if it has a shard at every position that has a device. Under pressure, stand-ins may replace

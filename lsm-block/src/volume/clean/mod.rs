@@ -29,10 +29,10 @@ use super::segments::footers::BlockRef;
 use super::shared::{Shared, count};
 use crate::error::VolumeError;
 use crate::index::{IndexError, PassLimits};
-use crate::store::{Cooling, Need, Permit, StoreError};
+use crate::store::{Cooling, Permit, PoolSpace, StoreError};
 use copy::{Copy, Survey, Victim};
 use futures::FutureExt;
-use limits::{BURST_ROOM_FROM, NEARLY_FULL, PASS_DIVISOR, has_garbage, limits, may_pack};
+use limits::{BURST_SPACE_FROM, NEARLY_FULL, PASS_DIVISOR, has_garbage, limits};
 use load::Load;
 use migrate::Migration;
 use pace::Pace;
@@ -93,7 +93,7 @@ pub(super) enum CleanEvent {
 
 /// The result of a step of a pass.
 pub(super) enum Step {
-    Need(Need),
+    PoolSpace(PoolSpace),
     Surveyed(Result<Survey, IndexError>),
     /// The cold blocks of the next copy are in memory.
     Prefetched(Result<Permit, VolumeError>),
@@ -144,7 +144,7 @@ pub(super) struct Cleaner {
     /// No pass begins before this time, or before [`CleanEvent::Deleted`]: it would not see the space that the last one freed.
     deleted_by: Moment,
     /// The pool's need for space when the pass began.
-    need: Need,
+    pool_space: PoolSpace,
     /// The need is checked again when guests have written this many bytes.
     check_at_bytes: u64,
     victims: Arc<BTreeMap<u64, Victim>>,
@@ -190,7 +190,7 @@ pub(super) struct Cleaner {
     quiet_at: u64,
     load: Load,
     purpose: Purpose,
-    /// See [`crate::store::Move::turn`].
+    /// See [`crate::store::Move::permit`].
     moving: Option<Permit>,
     /// The last migration failed, so the next pass collects garbage instead.
     migration_failed: bool,
@@ -220,7 +220,7 @@ impl Cleaner {
 
     /// Whether it may find more garbage soon.
     pub(super) fn is_counting(&self, shared: &Shared) -> bool {
-        self.recount.is_scanning() || self.is_adding_up || shared.is_counting_pins.load(Ordering::Relaxed)
+        self.recount.is_scanning() || self.is_adding_up || shared.jobs.is_counting_pins.load(Ordering::Relaxed)
     }
 
     /// Whether a change of nodes may give it work. Each pass begins by asking all nodes for their free space.
@@ -231,12 +231,12 @@ impl Cleaner {
 
     /// Whether cleaning cannot wait. That begins before the pool is short of space.
     fn is_under_pressure(&self) -> bool {
-        self.need.pressure > 0.0
+        self.pool_space.pressure > 0.0
     }
 
     /// Whether the pool is short of space.
     fn is_urgent(&self) -> bool {
-        self.need.part > 0.0
+        self.pool_space.shortage > 0.0
     }
 
     fn is_migrating(&self) -> bool {
@@ -255,7 +255,7 @@ impl Cleaner {
     /// An idle period has passed. Returns whether the cleaner should look for work, because guests now write little.
     pub(super) fn note_period(&mut self, shared: &Shared, written_bytes: u64) -> bool {
         let has_fallen = self.load.end_period(written_bytes, shared.tuning.segment_bytes);
-        has_fallen && shared.is_nearly_full.load(Ordering::Relaxed)
+        has_fallen && shared.jobs.is_nearly_full.load(Ordering::Relaxed)
     }
 
     pub(super) fn note_unavailable(&mut self, met_unavailable: bool) {
@@ -278,14 +278,14 @@ impl Cleaner {
         (self.delays_writes, self.has_delayed_writes, self.has_paced_pass) = (true, true, true);
         count(&cx.shared.counters.paced_micros, delay.as_micros() as u64);
         cx.after(delay, Event::Clean(CleanEvent::WritesResume));
-        if !cx.shared.is_paced.load(Ordering::Relaxed) {
+        if !cx.shared.jobs.is_paced.load(Ordering::Relaxed) {
             self.report_pacing(cx);
         }
     }
 
     fn report_pacing(&mut self, cx: &Context) {
         let is_paced = std::mem::take(&mut self.has_delayed_writes);
-        cx.shared.is_paced.store(is_paced, Ordering::Relaxed);
+        cx.shared.jobs.is_paced.store(is_paced, Ordering::Relaxed);
         if is_paced {
             cx.after(PACING_REPORTED_FOR, Event::Clean(CleanEvent::PacingReport));
         }
@@ -304,11 +304,15 @@ impl Cleaner {
     pub(super) fn start(&mut self, cx: &Context) {
         self.begins_at = cx.shared.env.now().after(cx.shared.tuning.clean_after);
         cx.after(cx.shared.tuning.clean_after, Event::Clean(CleanEvent::Timer));
-        self.add_up(cx);
-        let (index, plenty) = (&cx.shared.index, Need { copy_bytes: u64::MAX, ..Need::default() });
+        let (index, plenty) = (&cx.shared.index, PoolSpace { copy_bytes: u64::MAX, ..PoolSpace::default() });
+        // With pins or a long live list, the figures do not show yet whether there is work.
+        let must_count = index.newest_pin() > 0 || index.has_lagging_figures();
         let limits = limits(&cx.shared, plenty, has_garbage(index));
-        cx.shared
-            .set_settled(!index.has_uncounted_pins() && index.victims(&BTreeSet::new(), limits, |_| true).is_empty());
+        cx.shared.set_settled(!must_count && index.victims(&BTreeSet::new(), limits, |_| true).is_empty());
+        self.add_up(cx);
+        if must_count {
+            cx.shared.wake_cleaner();
+        }
     }
 
     /// The volume is closing. Nothing waits for a copy in progress: the next owner deletes it.
@@ -334,10 +338,10 @@ impl Cleaner {
     }
 
     fn count_pins(&self, cx: &Context) {
-        if cx.shared.index.has_uncounted_pins() && !cx.shared.is_counting_pins.swap(true, Ordering::Relaxed) {
+        if cx.shared.index.has_uncounted_pins() && !cx.shared.jobs.is_counting_pins.swap(true, Ordering::Relaxed) {
             let index = Arc::clone(&cx.shared.index);
             let counted = || Event::Clean(CleanEvent::PinsCounted);
-            cx.spawn("volume-pin-counts", counted(), async move { index.count_pins().map(|()| counted()).await });
+            cx.spawn("volume-pin-counts", None, counted(), async move { index.count_pins().map(|()| counted()).await });
         }
     }
 
@@ -346,7 +350,7 @@ impl Cleaner {
         if !self.is_adding_up && cx.shared.index.has_lagging_figures() {
             self.is_adding_up = true;
             let (index, ended) = (Arc::clone(&cx.shared.index), || Event::Clean(CleanEvent::AddedUp));
-            cx.spawn("volume-figures", ended(), async move { index.add_up().map(|()| ended()).await });
+            cx.spawn("volume-figures", None, ended(), async move { index.add_up().map(|()| ended()).await });
         }
     }
 
@@ -357,7 +361,7 @@ impl Cleaner {
         // While checkpoints fail, nothing can be freed.
         if is_time && !is_busy && !volume.checkpoints.has_failed() && !volume.is_closing {
             (self.stage, self.is_finished) = (Stage::Preparing, false);
-            volume.cx.push(volume.cx.shared.store.need().map(Step::Need).map(self.step_event()));
+            volume.cx.push(volume.cx.shared.store.pool_space().map(Step::PoolSpace).map(self.step_event()));
         }
     }
 
@@ -384,14 +388,14 @@ impl Cleaner {
         (self.met_unavailable, self.migration_failed, self.kept_below) = (false, false, None);
         shared.index.read_less(false);
         // A sample may have failed for the same reason.
-        shared.sampled_bytes.store(0, Ordering::Relaxed);
+        shared.jobs.sampled_bytes.store(0, Ordering::Relaxed);
     }
 
     pub(super) fn handle(&mut self, volume: &mut Handles, event: CleanEvent) {
         match event {
             CleanEvent::Timer => self.wake(volume),
             CleanEvent::PinsCounted => {
-                volume.cx.shared.is_counting_pins.store(false, Ordering::Relaxed);
+                volume.cx.shared.jobs.is_counting_pins.store(false, Ordering::Relaxed);
                 self.add_up(volume.cx);
                 self.begin_pass(volume);
             }
@@ -416,7 +420,7 @@ impl Cleaner {
             CleanEvent::WritesResume => self.delays_writes = false,
             CleanEvent::PacingReport => self.report_pacing(volume.cx),
             CleanEvent::Step(pass, _) if volume.is_closing || pass != self.pass => {}
-            CleanEvent::Step(_, Step::Need(need)) => self.choose_victims(volume, need),
+            CleanEvent::Step(_, Step::PoolSpace(pool_space)) => self.choose_victims(volume, pool_space),
             CleanEvent::Step(_, Step::Surveyed(Ok(survey))) => self.surveyed(volume, survey),
             CleanEvent::Step(_, Step::Surveyed(Err(error))) => self.abort_pass(volume, &error.to_string()),
             CleanEvent::Step(_, Step::Prefetched(Ok(permit))) => {
@@ -436,48 +440,49 @@ impl Cleaner {
     }
 
     fn spawn_step(&self, cx: &Context, work: impl Future<Output = Step> + Send + 'static) {
-        cx.spawn("volume-cleaning", self.step_event()(Step::Failed), work.map(self.step_event()));
+        cx.spawn("volume-cleaning", None, self.step_event()(Step::Failed), work.map(self.step_event()));
     }
 
-    fn choose_victims(&mut self, volume: &mut Handles, need: Need) {
+    fn choose_victims(&mut self, volume: &mut Handles, pool_space: PoolSpace) {
         let (cx, shared) = (volume.cx, &volume.cx.shared);
         let (index, store) = (&shared.index, &shared.store);
         let (stored, interval) = (index.stored_bytes(), CHECK_SEGMENTS * shared.tuning.segment_bytes);
-        let until_check = (need.spare_bytes / SPARE_DIVISOR).clamp(shared.tuning.segment_bytes, interval);
-        (self.need, self.check_at_bytes) = (need, volume.written_bytes + until_check);
-        self.kept_below = need.keeps_garbage.then(|| self.kept_below.unwrap_or_else(|| shared.next_number()));
-        shared.is_nearly_full.store(self.is_under_pressure() || need.taken > NEARLY_FULL, Ordering::Relaxed);
+        let until_check = (pool_space.spare_bytes / SPARE_DIVISOR).clamp(shared.tuning.segment_bytes, interval);
+        (self.pool_space, self.check_at_bytes) = (pool_space, volume.written_bytes + until_check);
+        self.kept_below = pool_space.keeps_garbage.then(|| self.kept_below.unwrap_or_else(|| shared.next_number()));
+        shared.jobs.is_nearly_full.store(self.is_under_pressure() || pool_space.taken > NEARLY_FULL, Ordering::Relaxed);
         let is_quiet = self.is_quiet(volume.next_batch);
-        let makes_room =
-            need.taken > BURST_ROOM_FROM && self.load.is_light(volume.written_bytes, shared.tuning.segment_bytes);
+        let prepares_for_burst = pool_space.taken > BURST_SPACE_FROM
+            && self.load.is_light(volume.written_bytes, shared.tuning.segment_bytes);
         let is_thorough =
-            (has_garbage(index) || self.has_released) && (is_quiet || makes_room) && !self.has_rewrites(shared);
-        let limits = limits(shared, need, is_thorough);
+            (has_garbage(index) || self.has_released) && (is_quiet || prepares_for_burst) && !self.has_rewrites(shared);
+        let limits = limits(shared, pool_space, is_thorough);
         let is_outdated = volume.checkpoints.trimmed_bytes() >= shared.tuning.segment_bytes
             || volume.checkpoints.bytes_since(volume.written_bytes) >= interval.max(stored / PASS_DIVISOR);
-        let is_awaited = shared.is_recount_requested.load(Ordering::Relaxed);
+        let is_awaited = shared.settings.is_recount_requested.load(Ordering::Relaxed);
         self.moving = None;
-        let needs_checkpoint = self.recount.advance(volume, need, is_quiet) || self.is_under_pressure() && is_outdated;
+        let needs_checkpoint =
+            self.recount.advance(volume, pool_space, is_quiet) || self.is_under_pressure() && is_outdated;
         let is_scan_brief = self.recount.is_scanning() && index.is_cheap_to_scan() && !self.has_scanned;
         if !needs_checkpoint && is_scan_brief && self.is_under_pressure() && !self.is_urgent() {
             // It will show better victims, and its end wakes the cleaner.
             shared.set_settled(false);
-            shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
+            shared.jobs.is_stuck.store(self.has_failed, Ordering::Relaxed);
             self.stage = Stage::Idle;
             return;
         }
         self.set_pace(shared, limits);
         if needs_checkpoint {
-            shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
+            shared.jobs.is_stuck.store(self.has_failed, Ordering::Relaxed);
             // Much garbage is not counted until the next checkpoint.
-            (self.stage, self.freeing_space) = (Stage::Idle, Some(store.make_room()));
+            (self.stage, self.freeing_space) = (Stage::Idle, Some(store.begin_freeing()));
             return volume.checkpoints.schedule_for_space(cx);
         }
         self.has_scanned = false;
         // A full pool may have postponed them.
         volume.checkpoints.plan_steps(shared);
         self.newest_pin = index.newest_pin();
-        if is_outdated && may_pack(index) {
+        if is_outdated && self.newest_pin > 0 {
             // Until then, what guests have overwritten is reported as garbage, although snapshots may keep it.
             volume.checkpoints.schedule_reclaim(cx);
         }
@@ -504,7 +509,7 @@ impl Cleaner {
             Migration::Nothing => Vec::new(),
         };
         if victims.is_empty() && matches!(self.purpose, Purpose::Move(_)) {
-            shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
+            shared.jobs.is_stuck.store(self.has_failed, Ordering::Relaxed);
             self.stage = Stage::Idle;
             return self.pause(cx, DELETION_TIMEOUT);
         }
@@ -513,13 +518,13 @@ impl Cleaner {
         shared.set_settled(is_settled);
         // After a failure, only a copy that succeeds ends that.
         let is_stuck = if victims.is_empty() { !self.is_counting(shared) } else { self.has_failed };
-        shared.is_stuck.store(is_stuck, Ordering::Relaxed);
+        shared.jobs.is_stuck.store(is_stuck, Ordering::Relaxed);
         self.has_released &= !(is_settled && is_thorough);
         if victims.is_empty() || self.is_migrating() {
             // Nothing frees space that slower guests could wait for.
             self.pace.lift();
         }
-        if victims.is_empty() && is_time && !need.keeps_garbage {
+        if victims.is_empty() && is_time && !pool_space.keeps_garbage {
             self.regions = self.plan_rewrite(volume, bytes_max);
             if !self.regions.is_empty() {
                 self.purpose = Purpose::Rewrite { bytes_max };
@@ -527,12 +532,12 @@ impl Cleaner {
             }
         }
         if victims.is_empty() || !is_time && self.purpose == Purpose::Garbage {
-            tracing::debug!(volume = %shared.id, ?need, ?limits, "nothing is worth cleaning");
+            tracing::debug!(volume = %shared.id, ?pool_space, ?limits, "nothing is worth cleaning");
             return self.found_nothing(cx);
         }
-        tracing::debug!(volume = %shared.id, victims = victims.len(), pressure = need.pressure, "cleaning");
+        tracing::debug!(volume = %shared.id, victims = victims.len(), pressure = pool_space.pressure, "cleaning");
         if self.is_under_pressure() {
-            self.freeing_space = Some(store.make_room());
+            self.freeing_space = Some(store.begin_freeing());
         }
         let (shared, needs_garbage) = (Arc::clone(shared), self.purpose == Purpose::Garbage || self.is_migrating());
         self.spawn_step(cx, async move { Step::Surveyed(copy::survey(&shared, victims, needs_garbage).await) });
@@ -548,15 +553,17 @@ impl Cleaner {
         let kept = (limits.copied_bytes_max / ratio).min(limits.space_bytes_max)
             + self.gained_bytes / 2
             + HEADROOM_SEGMENTS * shared.tuning.segment_bytes;
-        let bytes = self.need.spare_bytes.saturating_sub(kept).saturating_add(self.gained_bytes);
+        let bytes = self.pool_space.spare_bytes.saturating_sub(kept).saturating_add(self.gained_bytes);
         self.pace.grant(shared.env.now(), bytes.saturating_mul(ratio).max(shared.tuning.segment_bytes));
     }
 
     fn found_nothing(&mut self, cx: &Context) {
         let shared = &cx.shared;
         self.stage = Stage::Idle;
-        let is_hindered =
-            self.need.keeps_garbage || !self.may_copy(shared) || !self.unreadable.is_empty() || self.met_unavailable;
+        let is_hindered = self.pool_space.keeps_garbage
+            || !self.may_copy(shared)
+            || !self.unreadable.is_empty()
+            || self.met_unavailable;
         self.is_finished = shared.is_settled() && !is_hindered && !self.is_urgent() && !shared.index.has_unwanted();
         let retries = self.met_unavailable && self.may_copy(shared);
         if retries {
@@ -565,7 +572,7 @@ impl Cleaner {
         let recalls = shared.store.cooling() == Cooling::Back && shared.index.bytes_to_recall() > 0;
         // Repairs may fill a device, and then need moves to continue.
         let may_move = self.is_urgent() && shared.index.hole_count() > 0;
-        if retries || recalls || may_move || self.need.keeps_garbage || shared.index.has_unwanted() {
+        if retries || recalls || may_move || self.pool_space.keeps_garbage || shared.index.has_unwanted() {
             // Space was short, a node is offline or garbage is kept, and no event reports the end of that.
             cx.after(self.next_backoff(shared), Event::Clean(CleanEvent::Timer));
         }
@@ -600,7 +607,7 @@ impl Cleaner {
         self.pace.lift();
         (self.has_failed, self.moving) = (true, None);
         if volume.checkpoints.has_failed() {
-            volume.cx.shared.is_stuck.store(true, Ordering::Relaxed);
+            volume.cx.shared.jobs.is_stuck.store(true, Ordering::Relaxed);
         }
         if !self.is_running() {
             return;
@@ -653,14 +660,14 @@ impl Cleaner {
 
             self.was_useful |= self.gained_bytes > 0 || matches!(self.purpose, Purpose::Move(_));
             self.has_failed = self.gained_bytes == 0 && self.purpose == Purpose::Garbage;
-            volume.cx.shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
+            volume.cx.shared.jobs.is_stuck.store(self.has_failed, Ordering::Relaxed);
             if self.has_failed {
                 volume.cx.shared.set_settled(true);
                 // The next pass would gain as little.
                 self.pause(volume.cx, if self.is_urgent() { BACKOFF } else { volume.cx.shared.tuning.clean_after });
             }
         }
-        match self.is_under_pressure() || self.need.taken > NEARLY_FULL || self.purpose != Purpose::Garbage {
+        match self.is_under_pressure() || self.pool_space.taken > NEARLY_FULL || self.purpose != Purpose::Garbage {
             true => volume.checkpoints.schedule_for_space(volume.cx),
             false => volume.checkpoints.schedule_reclaim(volume.cx),
         }

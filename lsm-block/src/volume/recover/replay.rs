@@ -2,13 +2,12 @@
 //! ends where none has. The other members stand in for a member's bad sectors.
 
 use crate::error::VolumeError;
-use crate::segment::tags::Tags;
 use crate::segment::{RecordError, RecordHeader};
 use crate::store::StoreError;
 use crate::volume::VolumeConfig;
 use std::collections::BTreeSet;
 use xsan_env::Buf;
-use xsan_types::{BLOCK_BYTES, DeviceId, ErrorKind, SegmentName, SetId, crc32c};
+use xsan_types::{BLOCK_BYTES, ClosedMember, DeviceId, ErrorKind, OpenReplica, SegmentName, SetId, crc32c};
 
 /// Bytes read ahead from a member.
 const WINDOW_BYTES: u64 = 2 << 20;
@@ -16,19 +15,18 @@ const WINDOW_BYTES: u64 = 2 << 20;
 const SECTOR_BYTES: u64 = 512;
 
 /// A closed member's replica.
-pub struct Source {
-    pub device: DeviceId,
-    pub set: SetId,
+struct Source {
+    device: DeviceId,
+    set: SetId,
     /// Bytes that may hold records.
-    pub length: u64,
+    length: u64,
     /// Bytes that surely hold records.
-    pub complete: u64,
+    complete: u64,
 }
 
 /// A verified record.
 pub struct Replayed {
     pub header: RecordHeader,
-    pub tags: Tags,
     /// Its inline blocks; empty for rows.
     pub data: Buf,
 }
@@ -61,18 +59,22 @@ struct Window {
 }
 
 impl<'a> Scan<'a> {
-    pub fn new(config: &'a VolumeConfig, segment: SegmentName, sources: Vec<Source>) -> Self {
-        let sources = sources.into_iter().map(|source| (source, Window::default())).collect();
+    pub fn new(config: &'a VolumeConfig, segment: SegmentName, members: &[(DeviceId, ClosedMember)]) -> Self {
+        let source = |(device, member): &(DeviceId, ClosedMember)| {
+            let &OpenReplica { length, complete, .. } = member.replicas.iter().find(|it| it.segment == segment)?;
+            Some((Source { device: *device, set: member.set, length, complete }, Window::default()))
+        };
+        let sources = members.iter().filter_map(source).collect();
         Self { config, segment, sources, offset: 0, unreadable: BTreeSet::new() }
     }
 
     /// The next record; `None` at the end of the log.
     pub async fn next(&mut self) -> Result<Option<Replayed>, VolumeError> {
-        let mut away = None;
+        let mut offline = None;
         let count = self.sources.len();
-        for turn in 0..2 * count {
+        for attempt in 0..2 * count {
             // Patching reads sector by sector, so it comes last.
-            let (source, may_patch) = (turn % count, turn >= count);
+            let (source, may_patch) = (attempt % count, attempt >= count);
             if may_patch && self.sources[source].1.failed_until <= self.offset {
                 continue;
             }
@@ -83,11 +85,11 @@ impl<'a> Scan<'a> {
                     return Ok(Some(record));
                 }
                 Ok(None) => {}
-                Err(error) => away = Some(error),
+                Err(error) => offline = Some(error),
             }
         }
         // The log ends only where every source was asked: one that does not answer now may hold the next record.
-        if let Some(error) = away {
+        if let Some(error) = offline {
             return Err(error);
         }
         // Nor does it end before what the members know that they have written: that is damage.
@@ -95,6 +97,11 @@ impl<'a> Scan<'a> {
             return Err(self.damaged());
         }
         Ok(None)
+    }
+
+    /// How many members have a replica.
+    pub fn copies(&self) -> usize {
+        self.sources.len()
     }
 
     /// The error for a log that is known to continue beyond the records that were read.
@@ -144,7 +151,7 @@ impl<'a> Scan<'a> {
         let Some(first) = self.patched(source, self.offset, SECTOR_BYTES).await? else { return Ok(None) };
         let Some(header_bytes) = RecordHeader::peek_header_bytes(&first) else { return Ok(None) };
         let Some(header) = self.patched(source, self.offset, header_bytes as u64).await? else { return Ok(None) };
-        let (header, tags) = match RecordHeader::parse_tagged(&header, self.segment, self.offset) {
+        let header = match RecordHeader::parse(&header, self.segment, self.offset) {
             Ok(parsed) => parsed,
             Err(RecordError::Absent) => return Ok(None),
             Err(error @ RecordError::Version(_)) => {
@@ -155,11 +162,11 @@ impl<'a> Scan<'a> {
         let start = self.offset + u64::from(header.header_bytes);
         let length = u64::from(header.inline_blocks()) * BLOCK_BYTES;
         if length == 0 {
-            return Ok(Some(Replayed { header, tags, data: Buf::new() }));
+            return Ok(Some(Replayed { header, data: Buf::new() }));
         }
         let Some(data) = self.patched(source, start, length).await? else { return Ok(None) };
         let whole = data.chunks(BLOCK_BYTES as usize).zip(&header.crcs).all(|(block, &crc)| crc32c(block) == crc);
-        Ok(whole.then_some(Replayed { header, tags, data }))
+        Ok(whole.then_some(Replayed { header, data }))
     }
 
     /// Bytes of a source. With `may_patch`, the sectors that it cannot read come from the next source that can. The caller verifies them.
@@ -175,7 +182,7 @@ impl<'a> Scan<'a> {
         }
         let mut joined = Vec::new();
         'sectors: for at in (offset..offset + length).step_by(SECTOR_BYTES as usize) {
-            let mut away = None;
+            let mut offline = None;
             for other in (source..self.sources.len()).chain(0..source) {
                 match self.bytes(other, at, SECTOR_BYTES.min(offset + length - at)).await {
                     Ok(Some(sector)) => {
@@ -183,10 +190,10 @@ impl<'a> Scan<'a> {
                         continue 'sectors;
                     }
                     Ok(None) => {}
-                    Err(error) => away = Some(error),
+                    Err(error) => offline = Some(error),
                 }
             }
-            return away.map_or(Ok(None), Err);
+            return offline.map_or(Ok(None), Err);
         }
         Ok(Some(Buf::copied(&joined)))
     }

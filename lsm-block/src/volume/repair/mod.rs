@@ -11,7 +11,7 @@ mod scope;
 
 use super::context::{Context, Event};
 use super::shared::Shared;
-use crate::index::GroupHoles;
+use crate::index::{GroupHoles, holes_of};
 use crate::store::{Holes, StoreError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -161,7 +161,7 @@ impl ShardRepair {
     pub(super) fn add_new_segments(&mut self, cx: &Context) {
         for holes in cx.shared.index.holes() {
             if let Some(number) = cx.shared.index.next_segment_with(holes, self.newest) {
-                let survives = cx.shared.store.survives(holes.pg, &holes.positions());
+                let survives = cx.shared.store.survives(holes.pg, &holes_of(holes.mask));
                 self.queue.push(holes, survives, number);
             }
         }
@@ -171,7 +171,7 @@ impl ShardRepair {
     /// Starts as many repairs as the store can use.
     pub(super) fn start_next(&mut self, cx: &Context) {
         let Shared { index, store, losses, .. } = &*cx.shared;
-        let at_once = store.fills_at_once();
+        let at_once = store.repairs_at_once();
         while self.queue.running.len() < at_once
             && let Some(Waiting { survives, number, holes, .. }) = self.queue.pop()
         {
@@ -186,13 +186,13 @@ impl ShardRepair {
             }
             self.queue.begin(number, holes);
             let requested = record.holes;
-            let repair = store.fill_holes(record.sealed.name, record.sealed.bytes, Holes(requested.clone()));
+            let repair = store.repair_holes(record.sealed.name, record.sealed.bytes, Holes(requested.clone()));
             let repair = losses.confirm_repair(number, repair);
             cx.push(async move { Event::Repaired(RepairResult { number, requested, remaining: repair.await }) });
         }
         if self.queue.running.is_empty() && index.hole_count() > 0 {
             // Nodes are still offline or full, or a repair failed. The rate so far says nothing about the rest.
-            *cx.shared.repair_rate.lock().expect("rate lock") = RepairRate::default();
+            *cx.shared.jobs.repair_rate.lock().expect("rate lock") = RepairRate::default();
             if !std::mem::replace(&mut self.has_timer, true) {
                 cx.after(RETRY_AFTER, Event::RetryRepair);
             }
@@ -220,7 +220,7 @@ impl ShardRepair {
         if let (Ok(holes), Some(record)) = (remaining, record) {
             tracing::debug!(volume = %shared.id, number, missing = holes.0.len(), "repaired the missing shards of a segment");
             if has_progressed {
-                shared.repair_rate.lock().expect("rate lock").note(shared.env.now(), record.sealed.bytes);
+                shared.jobs.repair_rate.lock().expect("rate lock").note(shared.env.now(), record.sealed.bytes);
             }
             // Others may have been found missing meanwhile.
             let missing = record.holes.into_iter().filter(|hole| !requested.contains(hole) || holes.0.contains(hole));

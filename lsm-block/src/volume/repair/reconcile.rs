@@ -128,7 +128,7 @@ impl Reconciler {
 
     /// Deletes in the bucket get lost too. It is listed again only on request: nodes do not affect it, and each request costs money.
     pub fn list_bucket(&mut self, cx: &Context) {
-        self.has_listed_bucket &= !cx.shared.has_cold_garbage.swap(false, Ordering::Relaxed);
+        self.has_listed_bucket &= !cx.shared.jobs.has_cold_garbage.swap(false, Ordering::Relaxed);
         if cx.shared.store.cooling() != Cooling::Never && !std::mem::replace(&mut self.has_listed_bucket, true) {
             let names = cx.shared.store.list_cold(cx.shared.id);
             cx.push(async move { Event::Reconcile(ReconcileEvent::Bucket(names.await.unwrap_or_default())) });
@@ -306,7 +306,7 @@ impl Reconciler {
         let (needed, replaced): (Vec<StandIn>, Vec<StandIn>) = stand_ins.into_iter().partition(is_needed);
         // A root cannot record the holes of its own segment. Its stand-ins show them.
         let holes: BTreeSet<ShardIndex> = missing.iter().copied().chain(needed.iter().map(|one| one.index)).collect();
-        shared.store.note_degraded(sealed, Holes(holes.into_iter().collect()), needed);
+        shared.store.note_holes(sealed, Holes(holes.into_iter().collect()), needed);
         replaced.iter().map(|one| stand_ins::id_of(name, one.index).segment).collect()
     }
 
@@ -367,7 +367,7 @@ impl Reconciler {
             self.has_leftovers |= self.has_missed(shared);
         }
         complete &= silent.is_empty();
-        *shared.asked.lock().expect("asked lock") = (self.epoch, silent);
+        *shared.jobs.asked.lock().expect("asked lock") = (self.epoch, silent);
         if complete {
             shared.checked_epoch.store(self.epoch.0, Ordering::Release);
         }

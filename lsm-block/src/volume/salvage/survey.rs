@@ -55,7 +55,7 @@ impl Source {
     /// `None`: the footer cannot be read any more.
     pub async fn changes(&self, reader: &Reader<'_>) -> Result<Option<Vec<Change>>, VolumeError> {
         Ok(match &self.content {
-            Content::Segment(sealed, _) => reader.footer(sealed).await?.map(|(footer, _)| changes_of(&footer)),
+            Content::Segment(sealed, _) => reader.footer(sealed).await?.map(|footer| changes_of(&footer)),
             Content::Inline(.., changes) | Content::Rows(.., changes) => Some(changes.clone()),
         })
     }
@@ -255,21 +255,17 @@ impl Survey {
             inventory.entry(line.name).or_default().description = Some(*line);
             sealed.insert(line.name);
         }
-        let mut replicas: BTreeMap<SegmentName, Vec<replay::Source>> = BTreeMap::new();
-        for (device, member) in &members {
-            for replica in member.replicas.iter().filter(|replica| !sealed.contains(&replica.segment)) {
-                let (length, complete) = (replica.length, replica.complete);
-                let source = replay::Source { device: *device, set: member.set, length, complete };
-                replicas.entry(replica.segment).or_default().push(source);
-            }
-        }
-        for (name, sources) in replicas {
-            let (copies, mut scan) = (sources.len(), replay::Scan::new(config, name, sources));
+        let open = members.iter().flat_map(|(_, member)| &member.replicas).map(|replica| replica.segment);
+        for name in &open.collect::<BTreeSet<_>>() - &sealed {
+            let mut scan = replay::Scan::new(config, name, &members);
             let is_intact = loop {
                 match scan.next().await {
                     Ok(Some(record)) => self.add_record(reader, record, &sealed).await?,
                     Ok(None) => {
-                        break scan.tail().await.is_ok_and(|tail| !tail.was_flushed && tail.damaged.len() < copies);
+                        break scan
+                            .tail()
+                            .await
+                            .is_ok_and(|tail| !tail.was_flushed && tail.damaged.len() < scan.copies());
                     }
                     Err(_) => break false,
                 }
@@ -291,12 +287,8 @@ impl Survey {
         let (header, generation) = (&record.header, record.header.segment.generation);
         let mut changes = changes_of(&footer_of_record(header));
         let Some(rows) = header.rows else {
-            let blocks = self.count(&changes);
-            self.sources.push(Source {
-                content: Content::Inline(record.data, record.tags, changes),
-                generation,
-                blocks,
-            });
+            let (blocks, tags) = (self.count(&changes), record.header.tags);
+            self.sources.push(Source { content: Content::Inline(record.data, tags, changes), generation, blocks });
             return Ok(());
         };
         let name = SegmentName { number: rows.number, pg: rows.pg, ..header.segment };
@@ -324,8 +316,8 @@ impl Survey {
             Change::Zero { .. } => None,
         });
         places.zip(band.positions()).for_each(|(place, position)| place.position = position);
-        let blocks = self.count(&changes);
-        self.sources.push(Source { content: Content::Rows(stored, band, record.tags, changes), generation, blocks });
+        let (blocks, tags) = (self.count(&changes), record.header.tags);
+        self.sources.push(Source { content: Content::Rows(stored, band, tags, changes), generation, blocks });
         Ok(())
     }
 
@@ -367,13 +359,10 @@ impl Survey {
             let reads: Vec<_> = some.iter().map(|(name, known)| examine(reader, *name, known)).collect();
             for (&(name, _), kind) in some.iter().zip(try_join_all(reads).await?) {
                 match kind {
-                    Kind::Data(sealed, footer, protection) => {
+                    Kind::Data(sealed, footer) => {
                         let blocks = self.count(&changes_of(&footer));
-                        self.sources.push(Source {
-                            content: Content::Segment(sealed, protection),
-                            generation: name.generation,
-                            blocks,
-                        });
+                        let content = Content::Segment(sealed, Protection::of(&footer));
+                        self.sources.push(Source { content, generation: name.generation, blocks });
                     }
                     Kind::Index => {
                         let is_after_root =

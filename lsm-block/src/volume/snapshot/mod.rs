@@ -33,16 +33,12 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Opens a pinned checkpoint of a volume that had `size` bytes then.
+    /// Opens a pinned checkpoint of a volume that had `size` bytes then. One that is not readable can only be compared. It lacks the
+    /// live list, so its cost does not depend on its data.
     ///
     /// # Errors
     /// It cannot be read: it is gone, or too few nodes answer for `io_timeout`.
-    pub async fn open(config: VolumeConfig, pinned: CheckpointRef, size: u64) -> Result<Arc<Self>, VolumeError> {
-        Self::open_with(config, pinned, size, true).await
-    }
-
-    /// One that is not readable can only be compared. It lacks the live list, so its cost does not depend on its data.
-    pub async fn open_with(
+    pub async fn open(
         config: VolumeConfig,
         pinned: CheckpointRef,
         size: u64,
@@ -77,10 +73,7 @@ impl Snapshot {
 
     async fn read_blocks(&self, range: BlockRange) -> Result<(Vec<Found>, Fetched), VolumeError> {
         let mut found = Vec::with_capacity(range.count as usize);
-        if !self.index.try_lookup(range, &mut found) {
-            found.clear();
-            self.index.lookup(range, &mut found).await?;
-        }
+        self.index.lookup(range, &mut found).await?;
         // Its index lists whatever it refers to.
         let tags = TagPlan::new(&self.cipher, &self.index, &BTreeMap::new(), &found, WantedBy::Guest);
         let (runs, tags) = plan(&self.index, &BTreeMap::new(), &found).zip(tags).ok_or(crate::StoreError::NotFound)?;

@@ -107,10 +107,12 @@ impl Tiering {
 
     /// A volume that was opened only for background work stays open while this is not zero.
     fn publish_remaining(&self, shared: &Shared) {
-        if !publish_recall(shared) {
-            let is_busy = self.is_uploading || !self.uploaded.is_empty();
-            shared.tiering_bytes.store(if is_busy { shared.index.stored_bytes() } else { 0 }, Ordering::Relaxed);
-        }
+        let bytes = match shared.store.cooling() {
+            Cooling::Back => shared.index.bytes_to_recall(),
+            _ if self.is_uploading || !self.uploaded.is_empty() => shared.index.stored_bytes(),
+            _ => 0,
+        };
+        shared.jobs.tiering_bytes.store(bytes, Ordering::Relaxed);
     }
 
     fn upload_oldest(&mut self, cx: &Context, checkpoints: &mut Checkpointer, age: Duration) {
@@ -127,7 +129,7 @@ impl Tiering {
             let (shared, sealed) = (Arc::clone(&cx.shared), record.sealed);
             let event = move |result| Event::Tier(TierEvent::Uploaded { number: sealed.name.number, result });
             let work = async move { event(upload(&shared, &sealed).await) };
-            return cx.spawn("volume-cooling", event(Err(VolumeError::Closed)), work);
+            return cx.spawn("volume-cooling", None, event(Err(VolumeError::Closed)), work);
         }
         // A checkpoint does not settle the segments that it seals, and an idle volume has no other reason for the next.
         if !self.uploaded.is_empty() || cx.shared.index.has_unsettled(now.saturating_sub(age.as_secs())) {
@@ -151,21 +153,12 @@ impl Tiering {
     }
 }
 
-/// Publishes what is left to recall, and returns whether the policy asks for that.
-pub(super) fn publish_recall(shared: &Shared) -> bool {
-    let recalls = shared.store.cooling() == Cooling::Back;
-    if recalls {
-        shared.tiering_bytes.store(shared.index.bytes_to_recall(), Ordering::Relaxed);
-    }
-    recalls
-}
-
 pub(super) fn watch_policy(cx: &Context) {
     cx.watch(cx.shared.store.coolings(), Event::Tier(TierEvent::PolicyChanged));
 }
 
 fn keeps_warm(shared: &Shared) -> bool {
-    shared.keeps_warm.load(Ordering::Relaxed)
+    shared.settings.keeps_warm.load(Ordering::Relaxed)
 }
 
 fn wall_seconds(shared: &Shared) -> u64 {
@@ -187,7 +180,7 @@ pub(super) fn free_shards(cx: &Context, names: Vec<SegmentName>) {
 
 /// Copies a segment to the bucket, and verifies every block.
 async fn upload(shared: &Arc<Shared>, sealed: &SealedSegment) -> Result<(), VolumeError> {
-    let _permit = shared.store.turn(Work::Cooling).await;
+    let _permit = shared.store.admit(Work::Cooling).await;
     // The work of an owner that has been replaced would be wasted.
     confirm(shared).await?;
     // The name is not deleted meanwhile (R5).
@@ -206,7 +199,7 @@ async fn read_segment(shared: &Shared, sealed: &SealedSegment) -> Result<Vec<Buf
         let crcs: Vec<Crc32c> = pages.map(|number| page_crc(sealed.name, number)).collect();
         return read_from_start(shared, sealed, &crcs).await;
     }
-    let (footer, _, footer_bytes) = read_footer(&shared.decompressor, sealed, Tier::Either).await?;
+    let (footer, footer_bytes) = read_footer(&shared.decompressor, sealed, Tier::Either, WantedBy::Engine).await?;
     let mut body = read_from_start(shared, sealed, &footer.crcs).await?;
     // The last row may not be full.
     let gap = sealed.footer_offset.saturating_sub(footer.crcs.len() as u64 * BLOCK_BYTES) as usize;

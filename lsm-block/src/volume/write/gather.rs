@@ -53,7 +53,7 @@ fn band_of(blocks: impl Iterator<Item = usize>, k: usize) -> Option<usize> {
 impl Writer {
     /// Only what goes through the journal is compressed at its seal.
     fn may_write_bands(&self) -> bool {
-        self.shared.bands.load(Ordering::Relaxed) && self.shared.tuning.write_paths.bands && !self.shared.compresses()
+        self.shared.tuning.write_paths.bands && !self.shared.compresses()
     }
 
     fn waiting_blocks(&self) -> impl Iterator<Item = usize> {
@@ -114,7 +114,7 @@ impl Writer {
     /// Whether bands are used even if the journal is faster. In a nearly full pool, they can be separated by lifetime.
     fn needs_bands(&self) -> bool {
         self.is_medium_writeback()
-            || self.commits.is_writing_back() && self.shared.is_nearly_full.load(Ordering::Relaxed)
+            || self.commits.is_writing_back() && self.shared.jobs.is_nearly_full.load(Ordering::Relaxed)
     }
 
     /// Whether the next write fills a band by itself, and no commit is likely to wait for it.
@@ -134,7 +134,7 @@ impl Writer {
             false if seals() => Activity::Sealing,
             false => Activity::Busy,
         };
-        self.selector.note(self.shared.env.now(), activity, self.shared.tuning.way_turn);
+        self.selector.note(self.shared.env.now(), activity, self.shared.tuning.path_trial);
     }
 }
 

@@ -504,7 +504,7 @@ impl Writer {
         let segments = self.segments.iter().map(|(&number, segment)| (number, &segment.stage));
         let rows = self.row_segments.iter().map(|(&number, rows)| (number, &rows.stage));
         let entering = segments.chain(rows).filter_map(|(number, stage)| match stage {
-            Stage::Manifest { sealed, .. } => Some((number, *sealed)),
+            Stage::Manifest { written, .. } => Some((number, written.sealed)),
             _ => None,
         });
         entering.filter(|(_, sealed)| is_meant(sealed)).collect()
@@ -533,7 +533,7 @@ async fn host_returns(shared: Arc<Shared>, avoided: Vec<DeviceId>, tried: Vec<De
     let store = &shared.store;
     let is_good = |planned: &Vec<DeviceId>| !planned.iter().any(|device| store.is_avoided(*device));
     let current = store.plan_set(shared.id, &avoided).or_else(|_| store.plan_set(shared.id, &[]));
-    let current = current.ok().filter(|planned| store.has_witness() && !is_good(planned));
+    let current = current.ok().filter(|planned| !store.witness_devices().is_empty() && !is_good(planned));
     let Some(current) = current else { return std::future::pending().await };
     loop {
         shared.env.sleep(GROW_MAX).await;

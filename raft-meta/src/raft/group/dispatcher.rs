@@ -5,7 +5,7 @@
 //! voter sets no timer, a larger one ticks as often as its heartbeat needs.
 
 use super::suspension::{ClockReading, is_routine};
-use super::{GroupOptions, IndexAnswer, Mode, ProposalAnswer, RaftTransport, Request, Shared};
+use super::{GroupOptions, IndexAnswer, ProposalAnswer, RaftTransport, Request, Shared};
 use crate::copy::Position;
 use crate::error::MetaError;
 use crate::raft::core::{Answer, Core, Fault, MembershipError};
@@ -73,13 +73,13 @@ pub(super) struct Dispatcher {
     transport: Arc<dyn RaftTransport>,
     pub shared: Arc<Shared>,
     pub options: GroupOptions,
-    pub mode: Mode,
+    /// See [`super::RaftGroup::open_guarded`]. Any other replica stops at a fault that Raft does not expect.
+    pub is_guarded: bool,
     requests: mpsc::Receiver<Request>,
     messages: mpsc::Receiver<Received>,
     /// Callers by ticket. Bounded by what the core takes.
     waiting: BTreeMap<Ticket, (Moment, Waiter)>,
     next_ticket: Ticket,
-    pub snapshot_answers: Vec<IndexAnswer>,
     pub closing: Option<oneshot::Sender<()>>,
     /// When it last had a leader, or was silent.
     led_at: Moment,
@@ -98,23 +98,21 @@ impl Dispatcher {
         transport: Arc<dyn RaftTransport>,
         shared: &Arc<Shared>,
         options: GroupOptions,
-        mode: Mode,
         (requests, messages): (mpsc::Receiver<Request>, mpsc::Receiver<Received>),
     ) -> Self {
         Self {
             env: env.clone(),
+            is_guarded: core.guard.is_some(),
             core,
             parked: None,
             backlog: VecDeque::new(),
             transport,
             shared: Arc::clone(shared),
             options,
-            mode,
             requests,
             messages,
             waiting: BTreeMap::new(),
             next_ticket: 0,
-            snapshot_answers: Vec::new(),
             closing: None,
             led_at: env.now(),
             has_lapsed: false,
@@ -169,7 +167,7 @@ impl Dispatcher {
 
     fn may_lapse(&self) -> bool {
         let is_voter = self.core.machine().configuration.voters.contains(&self.core.replica);
-        self.mode == Mode::Guarded && is_voter && !self.core.is_alone() && self.takes_messages()
+        self.is_guarded && is_voter && !self.core.is_alone() && self.takes_messages()
     }
 
     /// A voter without a leader may miss entries. A process that was frozen lapses before it handles its first message.
@@ -178,7 +176,7 @@ impl Dispatcher {
         if self.may_lapse() && now.since(self.led_at) >= LAPSES_AFTER {
             self.lapse("the metadata has had no leader for a long time");
         }
-        if !self.may_lapse() || self.core.glance().1.is_some() {
+        if !self.may_lapse() || self.core.leader().is_some() {
             self.led_at = now;
         }
     }
@@ -186,7 +184,7 @@ impl Dispatcher {
     /// A leader that waits for its disk without an observer handles no events, but has not been frozen.
     fn note_running(&mut self) {
         let now = self.env.now();
-        if self.core.glance().1.is_some() && now.since(self.led_at) < LAPSES_AFTER {
+        if self.core.leader().is_some() && now.since(self.led_at) < LAPSES_AFTER {
             self.led_at = now;
         }
     }
@@ -199,8 +197,8 @@ impl Dispatcher {
         let (reading, now) = (ClockReading::take(&self.env), self.env.now());
         let has_stepped = reading.has_stepped_since(self.shared.clocks.borrow().most_millis);
         // A quorum that has gone back has named its unmet hosts before it elects a leader.
-        let has_led = |since: &mut Moment| self.core.glance().1.is_some() && now.since(*since) >= LAPSES_AFTER;
-        match &mut self.shared.continuity().doubted_at {
+        let has_led = |since: &mut Moment| self.core.leader().is_some() && now.since(*since) >= LAPSES_AFTER;
+        match &mut self.shared.continuity.lock().doubted_at {
             doubted_at if has_stepped => *doubted_at = Some(now),
             doubted_at => drop(doubted_at.take_if(has_led)),
         }
@@ -249,9 +247,9 @@ impl Dispatcher {
         if let Some(done) = env.timeout(HUNG_AFTER, self.observe_until(&mut io)).await {
             return done;
         }
-        self.shared.condition().write_error = Some(format!("a write takes more than {} s", HUNG_AFTER.as_secs()));
+        self.shared.condition.lock().write_error = Some(format!("a write takes more than {} s", HUNG_AFTER.as_secs()));
         let done = self.observe_until(io).await;
-        self.shared.condition().write_error = None;
+        self.shared.condition.lock().write_error = None;
         done
     }
 
@@ -263,7 +261,7 @@ impl Dispatcher {
         let mut end = std::pin::pin!(end);
         while self.parked.is_some() {
             assert!(self.core.poll().is_none(), "an observer writes nothing");
-            self.give_out();
+            self.publish();
             tokio::select! {
                 biased;
                 done = &mut end => return done,
@@ -280,7 +278,6 @@ impl Dispatcher {
 
     /// Waits after a failed write. Without an observer, all callers get `NoAnswer`.
     pub async fn pause(&mut self, duration: Duration) {
-        self.refuse_snapshots();
         self.backlog.clear();
         self.note_running();
         let mut wait = self.env.sleep(duration);
@@ -288,7 +285,7 @@ impl Dispatcher {
             return self.observe_until(wait).await;
         }
         self.core.give_up();
-        self.give_out();
+        self.publish();
         while self.closing.is_none() {
             let request = tokio::select! {
                 biased;
@@ -299,9 +296,7 @@ impl Dispatcher {
             };
             match request {
                 Some(Request::Propose { answer, .. }) => drop(answer.send(Err(MetaError::NoAnswer))),
-                Some(Request::Read { answer } | Request::Snapshot { answer }) => {
-                    drop(answer.send(Err(MetaError::NoAnswer)));
-                }
+                Some(Request::Read { answer }) => drop(answer.send(Err(MetaError::NoAnswer))),
                 Some(Request::Members { answer, .. } | Request::Transfer { answer, .. }) => {
                     drop(answer.send(Err(MembershipError::Busy)));
                 }
@@ -320,19 +315,14 @@ impl Dispatcher {
             }
             None => self.core.written(),
         }
-        self.give_out();
+        self.publish();
     }
 
     /// Whether a leader waits for its disk, and no other is known. A slow write must not restart the work of a leader.
     fn may_still_lead(&self) -> bool {
-        let is_unchallenged = |replica: &Core| replica.is_leader() && replica.glance().0 == self.core.glance().0;
+        let is_unchallenged =
+            |replica: &Core| replica.is_leader() && replica.node.raft.term == self.core.node.raft.term;
         self.core.fault().is_none() && self.parked.as_ref().is_some_and(is_unchallenged)
-    }
-
-    pub fn refuse_snapshots(&mut self) {
-        for answer in self.snapshot_answers.drain(..) {
-            answer.send(Err(MetaError::NoAnswer)).ok();
-        }
     }
 
     /// Tells the core what the host has learned from its disks and peers.
@@ -376,7 +366,7 @@ impl Dispatcher {
     }
 
     pub fn repairable_fault(&self) -> Option<&Fault> {
-        let is_replaced = |_: &&Fault| self.mode != Mode::Plain && !self.shared.known.has_diverged();
+        let is_replaced = |_: &&Fault| self.is_guarded && !self.shared.known.has_diverged();
         self.core.fault().filter(|fault| matches!(fault, Fault::LogLost { .. })).filter(is_replaced)
     }
 
@@ -431,7 +421,6 @@ impl Dispatcher {
                 self.waiting.insert(ticket, (self.env.now(), Waiter::Read(answer)));
                 self.core.read(ticket);
             }
-            Request::Snapshot { answer } => self.snapshot_answers.push(answer),
             // A caller that is gone needs no answer; so everywhere below.
             Request::Members { steps, answer } => drop(answer.send(self.core.change_members(&steps))),
             Request::Transfer { to, answer } => drop(answer.send(self.core.transfer_lead(to))),
@@ -440,7 +429,7 @@ impl Dispatcher {
     }
 
     /// Shows the new state, answers, sends: in this order.
-    pub fn give_out(&mut self) {
+    pub fn publish(&mut self) {
         if self.check_history() {
             self.publish_view();
         }
@@ -448,12 +437,12 @@ impl Dispatcher {
         // Who the members are changes with the index only.
         let changed = {
             let shown = self.shared.status.borrow();
-            let (term, leader, applied, faulty) = self.core.glance();
-            (shown.term, shown.leader, shown.faulty) != (term, leader, faulty) || shown.applied < applied
+            let current = (self.core.node.raft.term, self.core.leader(), self.core.fault.is_some());
+            (shown.term, shown.leader, shown.faulty) != current || shown.applied < self.core.machine.index
         };
         // A fault that will be repaired is not published: the daemon would exit.
         if changed && self.repairable_fault().is_none() && !self.may_still_lead() {
-            if self.core.machine().index > 0 && self.shared.condition().damage.take().is_some() {
+            if self.core.machine().index > 0 && self.shared.condition.lock().damage.take().is_some() {
                 tracing::info!(replica = %self.core.replica, "the metadata replica was repaired");
             }
             let status = self.core.status();
@@ -484,7 +473,7 @@ impl Dispatcher {
 
     pub fn publish_view(&mut self) {
         let position = Position::of(self.core.machine());
-        let mut view = self.shared.view();
+        let mut view = self.shared.view.lock();
         if position <= view.position {
             return;
         }

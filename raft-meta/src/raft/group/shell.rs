@@ -2,7 +2,7 @@
 
 use super::dispatcher::{Dispatcher, QUEUE_MESSAGES_MAX, Stored};
 use super::suspension::ClockReading;
-use super::{Condition, GroupOptions, Mode, RaftGroup, RaftTransport, Shared, View, draw_replica};
+use super::{Condition, GroupOptions, RaftGroup, RaftTransport, Shared, View, draw_replica};
 use crate::copy::Position;
 use crate::raft::core::{self, Core, Fault, Write};
 use crate::raft::elections::Guard;
@@ -10,34 +10,31 @@ use crate::raft::files::{self, Files};
 use crate::raft::format::encode_raft_snapshot;
 use crate::raft::known::{HISTORY_FILE, KnownHistory};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
-use xsan_env::Env;
+use xsan_env::{Env, Mutex};
 
 /// Requests that wait for the task; further callers wait for a place.
 const QUEUE_REQUESTS_MAX: usize = 256;
 /// The pause after a failed write.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-impl Mode {
-    fn core(self, env: &Env, stored: core::Stored, options: GroupOptions) -> Core {
-        let guard = (self == Self::Guarded).then(Guard::default);
-        Core::with_guard(stored, options.ticks, env.random(), options.automatic_voters, guard)
-    }
+fn new_core(env: &Env, stored: core::Stored, options: GroupOptions, is_guarded: bool) -> Core {
+    Core::unstarted(stored, options.ticks, env.random(), is_guarded.then(Guard::default)).started()
 }
 
 impl RaftGroup {
+    /// Only a guarded replica has a `known` history.
     pub(super) async fn start(
         env: &Env,
         (files, stored): (Files, core::Stored),
         transport: Arc<dyn RaftTransport>,
         options: GroupOptions,
-        mode: Mode,
-        known: Arc<KnownHistory>,
+        known: Option<Arc<KnownHistory>>,
     ) -> Self {
-        let core = mode.core(env, stored, options);
+        let core = new_core(env, stored, options, known.is_some());
         let (requests, request_queue) = mpsc::channel(QUEUE_REQUESTS_MAX);
         let (messages, message_queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
         let status = core.status();
@@ -47,16 +44,16 @@ impl RaftGroup {
             replica: AtomicU64::new(replica.0),
             view: Mutex::new(View::new(Position::of(core.machine()), Arc::clone(&core.machine().state))),
             condition: Mutex::default(),
-            known,
+            takes_messages: watch::Sender::new(known.is_none()),
+            known: known.unwrap_or_default(),
             has_asked: AtomicBool::new(false),
-            takes_messages: watch::Sender::new(mode != Mode::Guarded),
             clocks: watch::Sender::new(ClockReading::take(env)),
             continuity: Mutex::new(super::continuity::Continuity::of_start(env)),
             applied: watch::Sender::new(status.applied),
             status: watch::Sender::new(status),
         });
         let mut shell = Shell {
-            dispatcher: Dispatcher::new(env, core, transport, &shared, options, mode, (request_queue, message_queue)),
+            dispatcher: Dispatcher::new(env, core, transport, &shared, options, (request_queue, message_queue)),
             snapshot_at_bytes: files.bytes() + options.log_bytes_max,
             files,
             storing: None,
@@ -107,7 +104,7 @@ impl Shell {
         let is_needed = evidence.0 || (self.dispatcher.core.leader().is_none() && known.is_ahead_of_replica());
         // After an error, the next tick tries again.
         if is_needed && evidence != self.stored_evidence && !self.has_given_up {
-            let store = self.files.directory().replace_atomic(HISTORY_FILE, known.file());
+            let store = self.files.directory.replace_atomic(HISTORY_FILE, known.file());
             if self.dispatcher.wait_for(store).await.is_ok() {
                 self.stored_evidence = evidence;
             }
@@ -121,23 +118,22 @@ impl Shell {
         if let Some(storing) = self.storing.take() {
             storing.await.ok();
         }
-        self.dispatcher.refuse_snapshots();
-        let directory = Arc::clone(self.files.directory());
+        let directory = Arc::clone(&self.files.directory);
         let (mut files, stored) =
             files::replacement(directory, draw_replica(&self.dispatcher.env), self.dispatcher.core.cluster);
         // The old files can still be opened. They must be gone before the group learns the new id and removes the old one.
         while let Err(error) = files.create().await {
             tracing::error!(%error, "cannot replace the damaged metadata replica");
             if !self.survive(error).await {
-                self.dispatcher.mode = Mode::Plain;
-                return self.dispatcher.give_out();
+                self.dispatcher.is_guarded = false;
+                return self.dispatcher.publish();
             }
         }
-        self.dispatcher.core = self.dispatcher.mode.core(&self.dispatcher.env, stored, self.dispatcher.options);
+        self.dispatcher.core = new_core(&self.dispatcher.env, stored, self.dispatcher.options, true);
         self.snapshot_at_bytes = files.bytes() + self.dispatcher.options.log_bytes_max;
         self.files = files;
         tracing::warn!(replica = %self.dispatcher.core.replica, damage, "replaced the damaged metadata replica with an empty one");
-        *self.dispatcher.shared.condition() = Condition { damage: Some(damage), ..Condition::default() };
+        *self.dispatcher.shared.condition.lock() = Condition { damage: Some(damage), ..Condition::default() };
         self.dispatcher.shared.replica.store(self.dispatcher.core.replica.0, Ordering::Relaxed);
         self.dispatcher.shared.status.send_replace(self.dispatcher.core.status());
     }
@@ -146,7 +142,7 @@ impl Shell {
     async fn drive(&mut self) {
         while !self.has_given_up {
             let write = self.dispatcher.core.poll();
-            self.dispatcher.give_out();
+            self.dispatcher.publish();
             let Some(write) = write.filter(|_| self.dispatcher.core.fault().is_none()) else { break };
             if !self.persist(&write).await {
                 break;
@@ -158,15 +154,12 @@ impl Shell {
 
     /// Makes a write durable, however long that takes; `false`: the replica has stopped.
     async fn persist(&mut self, write: &Write) -> bool {
-        if matches!(write, Write::Install { .. }) {
-            // A snapshot of our own that is still being written must not end up over the newer one.
-            if let Some(storing) = self.storing.take() {
-                self.dispatcher.wait_for(storing).await.ok();
-            }
-            self.dispatcher.refuse_snapshots();
+        // A snapshot of our own that is still being written must not end up over the newer one.
+        if let Some(storing) = self.storing.take_if(|_| matches!(write, Write::Install { .. })) {
+            self.dispatcher.wait_for(storing).await.ok();
         }
         // The header must get a start count that the core has raised.
-        let mut may_append = self.files.start() == self.dispatcher.replica().start;
+        let mut may_append = self.files.header.start == self.dispatcher.replica().start;
         loop {
             let Self { dispatcher, files, .. } = self;
             let result = match write {
@@ -208,9 +201,9 @@ impl Shell {
     /// any other error.
     async fn survive(&mut self, error: io::Error) -> bool {
         self.note_write(Some(&error));
-        if !is_out_of_space(&error) && self.dispatcher.mode != Mode::Guarded {
+        if !is_out_of_space(&error) && !self.dispatcher.is_guarded {
             self.dispatcher.core.fail(Fault::Log(error));
-            self.dispatcher.give_out();
+            self.dispatcher.publish();
             return false;
         }
         tracing::error!(%error, "cannot write the metadata log; retrying");
@@ -220,19 +213,16 @@ impl Shell {
     }
 
     fn note_write(&self, error: Option<&io::Error>) {
-        let mut condition = self.dispatcher.shared.condition();
+        let mut condition = self.dispatcher.shared.condition.lock();
         condition.is_out_of_space = error.is_some_and(is_out_of_space);
         condition.write_error = error.filter(|error| !is_out_of_space(error)).map(ToString::to_string);
     }
 
     /// Begins a snapshot when one is due; it is encoded and written beside everything else.
     fn start_snapshot(&mut self) {
-        let asked = !self.dispatcher.snapshot_answers.is_empty() || self.dispatcher.core.wants_snapshot();
-        let due = self.files.bytes() >= self.snapshot_at_bytes;
-        if self.dispatcher.core.fault().is_some() || self.has_given_up || !self.files.exist() {
-            return self.dispatcher.refuse_snapshots();
-        }
-        if self.storing.is_some() || !(asked || due) {
+        let is_due = self.dispatcher.core.wants_snapshot() || self.files.bytes() >= self.snapshot_at_bytes;
+        let can_write = self.dispatcher.core.fault().is_none() && !self.has_given_up && self.files.exist();
+        if !is_due || !can_write || self.storing.is_some() {
             return;
         }
         // If this fails, try again only after as much log again.
@@ -240,7 +230,7 @@ impl Shell {
         let machine = self.dispatcher.core.machine().clone();
         let (done, storing) = oneshot::channel();
         self.storing = Some(storing);
-        let (env, directory) = (self.dispatcher.env.clone(), Arc::clone(self.files.directory()));
+        let (env, directory) = (self.dispatcher.env.clone(), Arc::clone(&self.files.directory));
         self.dispatcher.env.spawn("meta snapshot", async move {
             let (machine, bytes) = env
                 .blocking(move || {
@@ -257,40 +247,28 @@ impl Shell {
     /// A snapshot was written, or not: cuts the log.
     async fn stored(&mut self, stored: Option<Stored>) {
         self.storing = None;
-        let Some((machine, bytes, Ok(()))) = stored else {
-            if let Some((_, _, Err(error))) = stored {
-                tracing::warn!(%error, "cannot write a metadata snapshot; the log keeps growing");
-            }
-            return self.dispatcher.refuse_snapshots();
-        };
+        let Some((machine, bytes, result)) = stored else { return };
+        if let Err(error) = result {
+            return tracing::warn!(%error, "cannot write a metadata snapshot; the log keeps growing");
+        }
         self.dispatcher.core.snapshot_stored(&machine, bytes);
         let keep = usize::try_from(self.dispatcher.options.log_bytes_max / 4).unwrap_or(usize::MAX);
         let (header, state, entries) = self.dispatcher.core.shorter_log(keep);
-        loop {
-            match self.dispatcher.wait_for(self.files.replace(&header, &state, &entries)).await {
-                Ok(()) => {
-                    self.note_write(None);
-                    self.dispatcher.resume();
-                    self.dispatcher.core.log_cut(header.base_index);
-                    self.snapshot_at_bytes = self.files.bytes() + self.dispatcher.options.log_bytes_max;
-                    for answer in self.dispatcher.snapshot_answers.drain(..) {
-                        answer.send(Ok(machine.index)).ok();
-                    }
-                    return;
-                }
-                // Which of the two logs is there is not known, and whether it stays: nothing may be appended to either.
-                Err(error) => {
-                    if !self.survive(error).await {
-                        return self.dispatcher.refuse_snapshots();
-                    }
-                }
+        // After an error it is unknown which of the two logs is there, and whether it stays: nothing may be appended to either.
+        while let Err(error) = self.dispatcher.wait_for(self.files.replace(&header, &state, &entries)).await {
+            if !self.survive(error).await {
+                return;
             }
         }
+        self.note_write(None);
+        self.dispatcher.resume();
+        self.dispatcher.core.log_cut(header.base_index);
+        self.snapshot_at_bytes = self.files.bytes() + self.dispatcher.options.log_bytes_max;
     }
 
     async fn end(mut self) {
         self.dispatcher.core.give_up();
-        self.dispatcher.give_out();
+        self.dispatcher.publish();
         if let Some(storing) = self.storing.take() {
             // Whoever opens the directory next must not meet a snapshot still on its way.
             storing.await.ok();

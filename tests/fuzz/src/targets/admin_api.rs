@@ -4,22 +4,19 @@ use super::meta_commands::{golden_commands, obey};
 use crate::streams::block_on;
 use crate::{Dice, Outcome, Target, shape_of};
 use raft_meta::{Command, MetaState, Outcome as Done, PinId, ServiceAddress, format};
-use std::collections::BTreeMap;
 use std::future::ready;
 use std::path::PathBuf;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
-use std::time::Duration;
-use xsan_admin::Cluster;
-use xsan_admin::server::{Admin, Connections};
-use xsan_api::Unreadable;
+use std::sync::{Arc, LazyLock};
+use xsan_admin::cluster::{Cluster, Daemon, SelectVolume};
+use xsan_admin::server::{Admin, serve_connection};
 use xsan_cluster::Done as Doing;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::events::Events;
 use xsan_cluster::report::{Facts, NodeFacts, Reports};
+use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, OsRuntime, Registry, Stream};
-use xsan_serving::data_loss::KnownLoss;
-use xsan_types::{ChangeToken, CheckpointRef, ClusterId, DeviceId, Generation, RegisterChange, VolumeId};
+use xsan_env::{Env, OsRuntime, Stream};
+use xsan_types::{ChangeToken, ClusterId, Generation, RegisterChange, VolumeId};
 
 /// See the module.
 pub const TARGET: Target = Target { name: "admin_api", sample, repair, run, ..Target::PLAIN };
@@ -106,14 +103,13 @@ pub(super) static STATE: LazyLock<MetaState> = LazyLock::new(|| {
 
 struct Paper {
     env: Env,
-    registry: Registry,
     events: Events,
     state: Mutex<MetaState>,
 }
 
 impl Paper {
     fn apply(&self, command: &Command) -> Result<Done, ClusterError> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let outcome = state.clone().apply(command);
         obey(&mut state, command);
         Ok(outcome?)
@@ -132,11 +128,11 @@ impl Cluster for Paper {
     fn env(&self) -> &Env {
         &self.env
     }
-    fn registry(&self) -> &Registry {
-        &self.registry
+    fn daemon(&self) -> Result<&Daemon, ClusterError> {
+        Err(ClusterError::Invalid("this process has only metadata".into()))
     }
     fn view(&self) -> Arc<MetaState> {
-        Arc::new(self.state.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Arc::new(self.state.lock().clone())
     }
     fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
         tokio::sync::watch::channel(0).1
@@ -159,8 +155,8 @@ impl Cluster for Paper {
     fn local_reports(&self) -> BoxFuture<'_, Reports> {
         now(Reports::default())
     }
-    fn facts(&self) -> BoxFuture<'_, Facts> {
-        let view = self.view();
+    fn collect_facts<'a>(&'a self, select: Option<SelectVolume<'a>>) -> BoxFuture<'a, Facts> {
+        let view = select.map_or_else(|| self.view(), |select| Arc::new(self.view().only(select(&self.view()))));
         let facts = |node: &raft_meta::Node| NodeFacts {
             id: node.id,
             state: node.state,
@@ -175,19 +171,6 @@ impl Cluster for Paper {
         let dir = PathBuf::from("/run/xsan");
         now(Facts { metadata_answers: true, nodes, unplaced: None, io_backend: "threads", dir, view })
     }
-    fn resize(&self, name: String, size: u64) -> Doing<'_, ()> {
-        now(self.volume(&name).and_then(|volume| self.register(volume, RegisterChange::Resize(size))))
-    }
-    fn unreadable(&self, name: String, from: u64) -> Doing<'_, Unreadable> {
-        now(self.volume(&name).map(|_| Unreadable { end: from, ..Unreadable::default() }))
-    }
-    fn lost(&self, name: String) -> Doing<'_, KnownLoss> {
-        now(self.volume(&name).map(|_| KnownLoss {
-            ranges: std::iter::once(0..4096).collect(),
-            unsure: 1,
-            is_index_lost: false,
-        }))
-    }
     fn pin(&self, names: Vec<String>) -> Doing<'_, Vec<PinId>> {
         let pin = |name: &String| {
             let volume = self.volume(name)?;
@@ -198,53 +181,23 @@ impl Cluster for Paper {
         };
         now(names.iter().map(pin).collect())
     }
-    fn held(&self, name: String) -> Doing<'_, BTreeMap<u64, u64>> {
-        now(self.volume(&name).map(|_| BTreeMap::new()))
-    }
-    fn roll_back(&self, name: String, checkpoint: CheckpointRef, size: u64, _: CheckpointRef) -> Doing<'_, ()> {
-        let change = RegisterChange::RollBack { checkpoint, size };
-        now(self.volume(&name).and_then(|volume| self.register(volume, change)))
-    }
-    fn mark_bucket(&self, place: String, _: bool) -> Doing<'_, ()> {
-        let why = "nobody is there".to_owned();
-        now(if place.starts_with("s3://") { Ok(()) } else { Err(ClusterError::NoBucket { place, why }) })
-    }
-    fn reconnect_clients(&self, name: String) -> Doing<'_, ()> {
-        self.attach(name)
-    }
     fn vacate(&self, _: VolumeId, _: bool) -> Doing<'_, ()> {
         now(Ok(()))
     }
     fn retire(&self, volume: VolumeId) -> Doing<'_, ()> {
         now(self.register(volume, RegisterChange::Retire))
     }
-    fn close_trashed(&self, _: VolumeId) -> BoxFuture<'_, ()> {
-        now(())
-    }
-    fn renamed(&self, _: VolumeId, _: &str) {}
     fn stop_node(&self, name: String, _: bool) -> Doing<'_, ()> {
         now(self.view().node_named(&name).map(drop).ok_or(ClusterError::NoNode(name)))
     }
     fn start_node(&self, name: String) -> Doing<'_, ()> {
         self.stop_node(name, false)
     }
-    fn attach(&self, name: String) -> Doing<'_, ()> {
-        now(self.volume(&name).map(drop))
-    }
-    fn stand_by(&self, name: String) -> Doing<'_, ()> {
-        self.attach(name)
-    }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }
     fn check_address(&self, _: String, _: ServiceAddress) -> Doing<'_, ()> {
         now(Ok(()))
-    }
-    fn add_device(&self, _: PathBuf, _: bool) -> Doing<'_, DeviceId> {
-        now(Ok(DeviceId(0x99)))
-    }
-    fn join_token(&self, _: Duration, _: u32) -> Doing<'_, String> {
-        now(Ok("xsan1-".to_owned()))
     }
 }
 
@@ -261,7 +214,7 @@ impl Paper {
 
 pub(super) fn admin(env: &Env, state: &MetaState) -> Admin {
     let state = Mutex::new(state.clone());
-    let cluster = Paper { env: env.clone(), registry: Registry::new(), events: Events::default(), state };
+    let cluster = Paper { env: env.clone(), events: Events::default(), state };
     Admin { cluster: Arc::new(cluster), nbd: Arc::default() }
 }
 
@@ -284,7 +237,7 @@ fn run(bytes: &[u8]) -> Outcome {
     block_on(async {
         let env = OsRuntime::current();
         let (ours, theirs) = Stream::memory_pair(1 << 20);
-        let task = env.spawn("admin connection", Connections::new(admin(&env, &STATE)).serve(theirs));
+        let task = env.spawn("admin connection", serve_connection(admin(&env, &STATE), theirs));
         let text = exchange(ours, bytes).await;
         task.join().await;
         let codes: Vec<&str> = text.split("HTTP/1.1 ").skip(1).filter_map(|answer| answer.get(..3)).collect();

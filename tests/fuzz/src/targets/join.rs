@@ -5,7 +5,8 @@
 use crate::streams::{block_on, speak};
 use crate::{Dice, Outcome, Target, shape_of};
 use raft_meta::{Candidacy, Command, MetaState, TokenRecord};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
+use xsan_env::Mutex;
 use xsan_env::Stream;
 use xsan_env::runtime::BoxFuture;
 use xsan_host::join::read_request;
@@ -25,7 +26,7 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
     let rack = dice.pick(&["null", "\"r1\""]);
     let (number, key) = (dice.pick(&[1, 1, 1, 2]), KEY.public());
     let request = format!(
-        r#"{{"version":1,"number":{number},"secret":{SECRET:?},"name":"h{number}","host":"h1.example","rack":{rack},"zone":null,"address":"h1:7400","public_key":{key:?},"replica":5,"replaces":false}}"#
+        r#"{{"version":1,"number":{number},"secret":{SECRET:?},"name":"h{number}","host":"h1.example","rack":{rack},"zone":null,"address":"h1:7400","public_key":{key:?},"replica":5,"replaces":false,"devices":1,"metadata_version":25,"brought":[],"accept_data_loss":false}}"#
     );
     let mut bytes = [&[0; 4], request.as_bytes()].concat();
     repair(&mut bytes);
@@ -44,10 +45,10 @@ struct Desk(Mutex<Option<Outcome>>);
 
 impl JoinService for Desk {
     fn join(&self, request: Vec<u8>, _: String) -> BoxFuture<'static, Vec<u8>> {
-        let admitted = read_request(&request, 1000).map(|(candidacy, ..)| admit(candidacy));
+        let admitted = read_request(&request, 1000).map(admit);
         let shape = shape_of(&admitted);
         let accepted = matches!(admitted, Ok(Ok(())));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Outcome { accepted, shape });
+        *self.0.lock() = Some(Outcome { accepted, shape });
         Box::pin(std::future::ready(b"{}".to_vec()))
     }
 }
@@ -71,6 +72,6 @@ fn run(bytes: &[u8]) -> Outcome {
         let serve = async { serve(theirs, &desk, "h1:9".into()).await };
         tokio::join!(serve, speak(&ours, bytes, Dice::new(1))).0
     });
-    let seen = desk.0.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let seen = desk.0.into_inner();
     seen.unwrap_or(Outcome { accepted: false, shape: shape_of(&served.map_err(|error| error.kind())) })
 }

@@ -6,10 +6,9 @@ use super::story::Story;
 use crate::executor::Dice;
 use crate::run::{Failure, Report, run_one};
 use serde_json::json;
-use std::sync::Mutex;
 use std::time::Duration;
 use xsan_api::HealthCode;
-use xsan_env::lock;
+use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
 use xsan_notify::{Change, Message, Target, Transport};
 
@@ -29,14 +28,14 @@ impl Transport for Inbox {
         if target.address() == HANGS {
             return Box::pin(std::future::pending());
         }
-        lock(&self.0).extend(message.cloned());
+        self.0.lock().extend(message.cloned());
         Box::pin(std::future::ready(Ok(())))
     }
 }
 
 impl Inbox {
     fn about_outages(&self) -> Vec<Message> {
-        lock(&self.0).iter().filter(|message| message.incident == "outage").cloned().collect()
+        self.0.lock().iter().filter(|message| message.incident == "outage").cloned().collect()
     }
 }
 

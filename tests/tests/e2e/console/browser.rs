@@ -118,7 +118,7 @@ impl Browser {
     }
 
     pub fn wait_for(&mut self, selector: &str, text: &str) {
-        eventually(STEP_SECONDS, &format!("{selector} shows {text:?}"), || match self.text(selector).contains(text) {
+        eventually(&format!("{selector} shows {text:?}"), || match self.text(selector).contains(text) {
             true => Ok(()),
             false => Err(self.text("body")),
         });
@@ -128,7 +128,7 @@ impl Browser {
     fn navigate(&mut self, cause: impl FnOnce(&mut Self)) {
         self.evaluate("window.isOld = true");
         cause(self);
-        eventually(STEP_SECONDS, "the next page is loaded", || {
+        eventually("the next page is loaded", || {
             let is_loaded = self.try_evaluate("!window.isOld && document.readyState == 'complete'")?;
             if is_loaded == true { Ok(()) } else { Err(self.text("body")) }
         });
@@ -143,9 +143,7 @@ impl Browser {
 
     /// Activates a link or button with the keyboard.
     pub fn press(&mut self, selector: &str) {
-        eventually(STEP_SECONDS, selector, || {
-            self.try_evaluate(&format!("document.querySelector({selector:?}).focus()")).map(drop)
-        });
+        eventually(selector, || self.try_evaluate(&format!("document.querySelector({selector:?}).focus()")).map(drop));
         let enter = json!({"type": "keyDown", "key": "Enter", "text": "\r", "windowsVirtualKeyCode": 13});
         self.navigate(|browser| drop(browser.try_call("Input.dispatchKeyEvent", enter)));
     }
@@ -157,7 +155,7 @@ impl Browser {
                 field.dispatchEvent(new Event('input', {{bubbles: true}})); }}",
             json!(text)
         );
-        eventually(STEP_SECONDS, &format!("the form has the field {name}"), || self.try_evaluate(&script).map(drop));
+        eventually(&format!("the form has the field {name}"), || self.try_evaluate(&script).map(drop));
     }
 
     pub fn set_screen(&mut self, width: u32, scheme: &str) {

@@ -76,7 +76,7 @@ async fn the_clients_of_a_node_that_responds_are_fenced_only_by_name() {
 async fn assert_closed_despite_a_freeze(hosts: &Hosts, mut reader: Client<UnixStream>, command: &str) {
     reader.read(0, 4096).await.expect("it has access");
     hosts.signal(3, "STOP");
-    eventually(60, "n1 has a quorum", || {
+    eventually("n1 has a quorum", || {
         Some(hosts.run(1, &words("volume set vm1 --ack persisted")))
             .filter(|it| it.code != 0)
             .map_or(Ok(()), |it| Err(it.stderr))
@@ -89,7 +89,7 @@ async fn assert_closed_despite_a_freeze(hosts: &Hosts, mut reader: Client<UnixSt
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     };
-    within(30, "n3 closes the connection", is_closed).await;
+    within("n3 closes the connection", is_closed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -107,7 +107,7 @@ async fn a_revocation_succeeds_only_when_every_node_has_closed_the_connections_o
     let grant = format!("vm1 --socket {}", hosts.dir(3).metadata().expect("a directory").uid());
     hosts.ok(1, &words(&format!("grant add {grant} --read-only --yes")));
     let socket = hosts.dir(3).join("volumes/vm1.sock");
-    eventually(30, "n3 has the socket", || socket.exists().then_some(()).ok_or("not yet".into()));
+    eventually("n3 has the socket", || socket.exists().then_some(()).ok_or("not yet".into()));
     let stream = UnixStream::connect(socket).await.expect("a socket");
     let reader = Client::connect(stream, &Connect::to("vm1")).await.expect("a reader");
     assert_closed_despite_a_freeze(&hosts, reader, &format!("grant remove {grant}")).await;
@@ -265,7 +265,7 @@ async fn a_snapshot_is_served_only_to_a_reader_that_a_quorum_has_recorded() {
         let early = tokio::time::timeout(std::time::Duration::from_secs(4), &mut second).await;
         [2, 3].into_iter().for_each(|node| hosts.signal(node, "CONT"));
         assert!(early.is_err(), "nothing would fence it from the next snapshot of that name");
-        within(60, "the quorum returns", second).await.expect("a reader").read(0, 4096).await.expect("a read");
+        within("the quorum returns", second).await.expect("a reader").read(0, 4096).await.expect("a read");
     }
     recorded.read(0, 4096).await.expect("a read");
     hosts.stop();
@@ -291,11 +291,9 @@ async fn a_connected_client_that_a_successor_has_overtaken_returns_only_if_it_ha
     };
     let (source, _destination) = overtaken("migrated").await;
     source.disconnect().await.expect("it leaves");
-    eventually(30, "its fence is lifted", || {
-        match cluster.ok(&words("volume stat migrated"))["fenced_addresses"].take() {
-            fenced if fenced == serde_json::json!([]) => Ok(()),
-            fenced => Err(fenced.to_string()),
-        }
+    eventually("its fence is lifted", || match cluster.ok(&words("volume stat migrated"))["fenced_addresses"].take() {
+        fenced if fenced == serde_json::json!([]) => Ok(()),
+        fenced => Err(fenced.to_string()),
     });
     over_tcp("migrated").await.expect("the guest may migrate back");
 
@@ -337,7 +335,7 @@ impl Container {
         let (daemon, mut unshare) = (cluster.command(), Command::new("unshare"));
         unshare.args(["--pid", "--kill-child", "--mount-proc"]).arg(daemon.get_program()).args(daemon.get_args());
         let container = Self(unshare.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("unshare"));
-        eventually(60, "the daemon responds", || {
+        eventually("the daemon responds", || {
             Some(cluster.run(&["status"])).filter(|it| it.code != 0).map_or(Ok(()), |it| Err(it.stderr))
         });
         container

@@ -39,7 +39,7 @@ impl Volume {
     fn holder(&self, hosts: &Hosts) -> usize {
         let holder = || (1..=3).find(|host| hosts.network().addresses(*host).contains(&self.address));
         let mut found = None;
-        eventually(60, "a host has the address", || {
+        eventually("a host has the address", || {
             found = holder();
             found.map(drop).ok_or("none".into())
         });
@@ -48,7 +48,7 @@ impl Volume {
 
     fn move_to(&self, hosts: &Hosts, node: usize) {
         hosts.ok(node, &["volume", "attach", &self.name]);
-        eventually(60, "the address has moved", || (self.holder(hosts) == node).then_some(()).ok_or("not yet".into()));
+        eventually("the address has moved", || (self.holder(hosts) == node).then_some(()).ok_or("not yet".into()));
     }
 
     fn guest(&self, hosts: &Hosts, machine: usize) -> Qemu {
@@ -183,7 +183,7 @@ fn a_released_guest_is_fenced_also_from_the_next_volume_of_its_name() {
     volume.move_to(&hosts, volume.holder(&hosts) % 3 + 1);
     hosts.ok(1, &["volume", "release", &volume.name]);
     hosts.ok(1, &["volume", "delete", &volume.name, "--yes", "--now"]);
-    eventually(60, "the address is gone", || {
+    eventually("the address is gone", || {
         let holder = (1..=3).find(|host| hosts.network().addresses(*host).contains(&volume.address));
         holder.map_or(Ok(()), |host| Err(format!("n{host} has it")))
     });

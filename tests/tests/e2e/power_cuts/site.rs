@@ -117,7 +117,7 @@ impl Site {
     /// Waits until each running daemon is up, and has a quorum.
     pub fn wait_until_up(&mut self) {
         let hosts: Vec<usize> = self.daemons.keys().copied().collect();
-        eventually(120, "the daemons start without help", || {
+        eventually("the daemons start without help", || {
             for (host, daemon) in &mut self.daemons {
                 assert_eq!(daemon.ended().expect("its state"), None, "the daemon of h{host} has ended");
             }

@@ -1,6 +1,6 @@
 //! Hosts that return from an image, by docs/recover/restored-host.md.
 
-use super::{SECONDS, Site, VOLUME_BYTES, state_of};
+use super::{Site, VOLUME_BYTES, state_of};
 use xsan_tests::cluster::connect;
 use xsan_tests::tools::{name, succeed};
 use xsan_tests::{eventually, within};
@@ -31,7 +31,7 @@ impl Site {
     }
 
     fn wait_for_problem(&self, host: usize, words: &str) {
-        eventually(SECONDS, words, || match self.run(host, &["health"]) {
+        eventually(words, || match self.run(host, &["health"]) {
             health if health.stdout.contains(words) => Ok(()),
             health => Err(format!("{health:?}")),
         });
@@ -46,8 +46,8 @@ impl Site {
     /// Overwrites the volume, and seals that with a snapshot. Two histories that do so use the same segment names.
     async fn fill(&self, host: usize, byte: u8) -> Vec<u8> {
         let data = vec![byte; VOLUME_BYTES as usize];
-        let mut guest = within(SECONDS, "the volume opens", connect(&self.dir(host), "v")).await.expect("opened");
-        within(SECONDS, "a write", guest.write(0, &data, 0)).await.expect("written");
+        let mut guest = within("the volume opens", connect(&self.dir(host), "v")).await.expect("opened");
+        within("a write", guest.write(0, &data, 0)).await.expect("written");
         guest.disconnect().await.expect("disconnected");
         self.ok(host, &["snapshot", "create", "v", "--name", &format!("s{byte}")]);
         data
@@ -78,7 +78,7 @@ async fn a_restored_system_disk_is_recovered_from_the_data_disk_without_loss() {
 impl Site {
     /// Stops host 3, and takes an image of host 2. Both lack the volume `new` and the snapshot `v@s2`, whose data is returned.
     async fn fork_history(&mut self) -> Vec<u8> {
-        eventually(SECONDS, "all hosts vote", || match self.run(3, &["node", "list"]).stdout {
+        eventually("all hosts vote", || match self.run(3, &["node", "list"]).stdout {
             nodes if nodes.contains("learner") => Err(nodes),
             _ => Ok(()),
         });
@@ -132,7 +132,7 @@ mod soak {
             site.fill(2, byte).await;
         }
         site.ok(2, &["volume", "delete", "v", "--yes", "--now", "--with-snapshots"]);
-        eventually(SECONDS, "health explains the kept garbage", || match site.run(2, &["health"]).stdout {
+        eventually("health explains the kept garbage", || match site.run(2, &["health"]).stdout {
             health if health.contains("HISTORY_UNCONFIRMED") => Ok(()),
             health => Err(health),
         });
@@ -150,12 +150,12 @@ mod soak {
         let mut hosts = xsan_tests::Hosts::started(4);
         let is_kept = |hosts: &xsan_tests::Hosts| hosts.run(1, &["health"]).stdout.contains("HISTORY_UNCONFIRMED");
         hosts.kill(4);
-        eventually(SECONDS, "n4 is down", || if hosts.state(1, 4) == "down" { Ok(()) } else { Err("up".into()) });
+        eventually("n4 is down", || if hosts.state(1, 4) == "down" { Ok(()) } else { Err("up".into()) });
         let restart = |hosts: &mut xsan_tests::Hosts, nodes: &[usize], kill: fn(&mut xsan_tests::Hosts, usize)| {
             nodes.iter().for_each(|node| kill(hosts, *node));
             nodes.iter().for_each(|node| hosts.restart(*node));
             // A start has then either named the dead host, or never will.
-            eventually(SECONDS, "they follow a leader", || {
+            eventually("they follow a leader", || {
                 let commits = |node| hosts.run(node, &["pool", "set", "default", "--on-full", "error"]).code == 0;
                 if (1..=3).all(commits) { Ok(()) } else { Err("not yet".into()) }
             });
@@ -178,14 +178,12 @@ mod soak {
         let mut hosts = xsan_tests::Hosts::started(3);
         hosts.signal(2, "STOP");
         hosts.kill(1);
-        eventually(SECONDS, "n3 lapses", || match hosts.daemon_log(3).contains("no leader for a long time") {
+        eventually("n3 lapses", || match hosts.daemon_log(3).contains("no leader for a long time") {
             true => Ok(()),
             false => Err("not yet".into()),
         });
         hosts.signal(2, "CONT");
-        eventually(SECONDS, "a quorum marks n1 down", || {
-            if hosts.state(2, 1) == "down" { Ok(()) } else { Err("up".into()) }
-        });
+        eventually("a quorum marks n1 down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("up".into()) });
         assert!(!hosts.run(2, &["health"]).stdout.contains("HISTORY_UNCONFIRMED"));
     }
 
@@ -226,11 +224,10 @@ mod soak {
     impl Site {
         /// Fills each chunk with its number. Returns the first one that is refused.
         async fn write_chunks(&self, host: usize, volume: &str, chunks: std::ops::Range<u8>) -> u8 {
-            let mut guest = within(SECONDS, "it opens", connect(&self.dir(host), volume)).await.expect("opened");
+            let mut guest = within("it opens", connect(&self.dir(host), volume)).await.expect("opened");
             for chunk in chunks.clone() {
                 let data = vec![chunk; CHUNK_BYTES as usize];
-                if within(3 * SECONDS, "a write", guest.write(u64::from(chunk) * CHUNK_BYTES, &data, 0)).await.is_err()
-                {
+                if within("a write", guest.write(u64::from(chunk) * CHUNK_BYTES, &data, 0)).await.is_err() {
                     return chunk;
                 }
             }
@@ -249,9 +246,9 @@ mod soak {
         site.start(&[2, 1, 3]);
         site.wait_for_problem(1, "To use an older copy of a disk");
         [2, 3].into_iter().for_each(|host| site.accept_disk(host));
-        let mut guest = within(SECONDS, "it opens", connect(&site.dir(1), "big")).await.expect("opened");
+        let mut guest = within("it opens", connect(&site.dir(1), "big")).await.expect("opened");
         for chunk in 0..BIG_CHUNKS {
-            let read = within(SECONDS, "a read", guest.read(u64::from(chunk) * CHUNK_BYTES, CHUNK_BYTES)).await;
+            let read = within("a read", guest.read(u64::from(chunk) * CHUNK_BYTES, CHUNK_BYTES)).await;
             assert!(read.expect("read") == vec![chunk; CHUNK_BYTES as usize], "chunk {chunk}");
         }
     }

@@ -26,7 +26,7 @@ mod previous_release {
     }
 
     fn wait_for_addresses(hosts: &Hosts) {
-        eventually(60, "all addresses are served", || {
+        eventually("all addresses are served", || {
             let shown = REMOTE.map(|(volume, _)| hosts.ok(1, &["volume", "stat", volume])["address"].clone());
             shown
                 .iter()
@@ -46,7 +46,7 @@ mod previous_release {
             Err(error) => return skipped(&format!("no network namespaces here: {error}")),
         };
         hosts.ok(1, &["pool", "create", "--ec", "2+1"]);
-        hosts.wait_until_whole(1, 60);
+        hosts.wait_until_whole(1);
         hosts.ok(1, &["volume", "create", "local", "--size", "16MiB"]);
         for (volume, address) in REMOTE {
             hosts.ok(1, &["volume", "create", volume, "--size", "16MiB", "--address", &format!("{address}/24")]);
@@ -78,7 +78,7 @@ mod previous_release {
             hosts.signal(node, "TERM");
             hosts.reap(node);
             hosts.restart(node);
-            hosts.wait_until_whole(node, 90);
+            hosts.wait_until_whole(node);
             if node == 1 {
                 hosts.ok(1, &["cluster", "upgrade", "hold"]);
             }

@@ -34,7 +34,7 @@ async fn roll(
             });
         };
         join!(writes, restart);
-        hosts.wait_until_whole(serving, 60);
+        hosts.wait_until_whole(serving);
     }
 }
 
@@ -53,7 +53,7 @@ fn assert_held(hosts: &Hosts, at: usize, command: &[&str]) {
 
 /// Repeats a command while it fails as unavailable: a host on a loaded machine may report late.
 fn when_available(hosts: &Hosts, at: usize, command: &[&str]) {
-    eventually(60, "all hosts respond", || {
+    eventually("all hosts respond", || {
         let outcome = hosts.run(at, command);
         assert!([0, 7].contains(&outcome.code), "{command:?}: {outcome:?}");
         if outcome.code == 0 { Ok(()) } else { Err(outcome.stderr) }
@@ -111,14 +111,14 @@ fn a_host_that_dies_during_a_hold_can_be_given_up_or_left_out() {
     when_available(&hosts, 1, &["cluster", "upgrade", "hold"]);
     hosts.ok(1, &["pool", "create", "p", "--replicas", "3"]);
     let lose = |hosts: &mut Hosts, node: usize| {
-        eventually(120, "the quorum survives the loss of a host", || {
+        eventually("the quorum survives the loss of a host", || {
             let status = hosts.status(1);
             // The leader is not listed as a voter.
             let voters = status["nodes"].as_array().expect("nodes").iter().filter(|node| node["metadata"] == "voter");
             if voters.count() >= 2 { Ok(()) } else { Err(status.to_string()) }
         });
         hosts.kill(node);
-        eventually(120, "the host is down", || if hosts.state(1, node) == "down" { Ok(()) } else { Err("up".into()) });
+        eventually("the host is down", || if hosts.state(1, node) == "down" { Ok(()) } else { Err("up".into()) });
     };
 
     lose(&mut hosts, 4);
@@ -127,7 +127,7 @@ fn a_host_that_dies_during_a_hold_can_be_given_up_or_left_out() {
 
     lose(&mut hosts, 3);
     let advises = |command: &[&str], advice: &str| {
-        eventually(60, advice, || match hosts.run(1, command) {
+        eventually(advice, || match hosts.run(1, command) {
             refused if refused.code != 0 && refused.stderr.contains(advice) => Ok(()),
             other => Err(format!("{other:?}")),
         });

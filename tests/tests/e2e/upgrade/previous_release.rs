@@ -73,7 +73,7 @@ impl Contents {
         ok(format!("backup schedule run {era} --wait"));
         let bucket = || hosts.ok(1, &["tier", "status"])[0].clone();
         let cold = self.expected.keys().filter(|name| name.ends_with("-cold")).count() as u64 * BYTES;
-        eventually(180, "the data is in the cold tier", || match bucket() {
+        eventually("the data is in the cold tier", || match bucket() {
             tier if tier["live_bytes"].as_u64() >= Some(cold - MIB) => Ok(()),
             tier => Err(tier.to_string()),
         });
@@ -135,12 +135,12 @@ fn assert_previous_release_is_refused(hosts: &mut Hosts) {
     let log = hosts.dir(3).join("xsan.log");
     std::fs::write(&log, "").expect("emptied");
     hosts.restart_before_upgrade(3);
-    eventually(60, "the previous release exits", || if hosts.runs(3) { Err("it runs".into()) } else { Ok(()) });
+    eventually("the previous release exits", || if hosts.runs(3) { Err("it runs".into()) } else { Ok(()) });
     hosts.reap(3);
     let log = std::fs::read_to_string(log).expect("a log");
     assert!(log.contains("this release supports versions up to"), "{log}");
     hosts.restart(3);
-    hosts.wait_until_whole(3, 60);
+    hosts.wait_until_whole(3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -158,7 +158,7 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
     roll(&mut hosts, &ledger, &mut random, 8 * MIB, |hosts, node| {
         hosts.restart(node);
         if node == 1 {
-            hosts.wait_until_whole(1, 60);
+            hosts.wait_until_whole(1);
             assert_eq!(hosts.ok(1, &["cluster", "upgrade", "hold"])["state"], "mixed");
             let refused = hosts.run(1, &["cluster", "upgrade", "finalize", "--yes"]);
             assert!(refused.code == 7 && refused.stderr.contains("n2, n3"), "{refused:?}");
@@ -175,7 +175,7 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
     assert_held(&hosts, 3, &NEW_FEATURE);
     hosts.stop();
     (1..=3).for_each(|node| hosts.restart(node));
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert_eq!(feature_version(&hosts, 2), held);
 
     roll(&mut hosts, &ledger, &mut random, 8 * MIB, Hosts::restart_before_upgrade).await;
@@ -209,7 +209,7 @@ async fn without_a_hold_a_new_feature_waits_for_the_last_host_and_the_new_versio
     let ledger = Arc::new(Mutex::new(Ledger::new(16 * MIB)));
     roll(&mut hosts, &ledger, &mut random, 8 * MIB, |hosts, node| {
         hosts.restart(node);
-        hosts.wait_until_whole(node, 60);
+        hosts.wait_until_whole(node);
         if node < 3 {
             let refused = hosts.run(node, &NEW_FEATURE);
             assert!(refused.code == 7 && refused.stderr.contains("n3"), "{refused:?}");
@@ -235,13 +235,13 @@ async fn an_upgraded_host_gives_an_older_one_what_it_missed() {
     hosts.signal(1, "TERM");
     hosts.reap(1);
     hosts.restart(1);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     hosts.ok(1, &["volume", "attach", "vm1"]);
     hosts.kill(2);
     let ledger = Arc::new(Mutex::new(Ledger::new(64 << 20)));
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 64 << 20).await;
     hosts.restart_before_upgrade(2);
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     // It has what it needs to stand in for the third one.
     hosts.kill(3);
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
@@ -277,7 +277,7 @@ fn a_cluster_below_the_previous_feature_version_is_upgraded_only_with_all_hosts_
 
     hosts.stop();
     hosts.start_together();
-    hosts.wait_until_whole(1, 60);
+    hosts.wait_until_whole(1);
     assert_eq!(feature_version(&hosts, 1), HELD);
     hosts.ok(1, &["volume", "attach", "vm1"]);
     hosts.stop();
@@ -327,7 +327,7 @@ fn guests_keep_running_through_a_rolling_upgrade_and_migrate_between_old_and_new
         hosts.signal(node, "TERM");
         hosts.reap(node);
         hosts.restart(node);
-        hosts.wait_until_whole(node, 60);
+        hosts.wait_until_whole(node);
         for to in [1, 2, 3, 2, 1, 3] {
             moving = migrate(&hosts, moving, to, &mut byte);
         }

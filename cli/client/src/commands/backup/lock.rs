@@ -1,21 +1,23 @@
 //! `xsan backup lock`.
 
 use super::list::{BackupInfo, infos, table};
-use super::place::{KeyArgs, PlaceArg, locate};
+use super::place::Repository;
 use crate::commands::arguments::seconds;
 use crate::commands::consent::confirm;
 use crate::commands::image::{Progress, unless_interrupted};
 use crate::commands::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
+use xsan_api::client::Client;
 use xsan_api::text::{exact_duration, in_words};
 use xsan_backup::{LockMode, LockPolicy};
 use xsan_backup_client::{Catalog, lock_mode, lock_policy};
 
 #[derive(Debug, Args)]
+#[command(mut_arg("place", |arg| arg.help("The repository: its name or `s3://BUCKET/PREFIX`")))]
 pub struct LockArgs {
-    /// The repository: its name or `s3://BUCKET/PREFIX`.
-    pub(super) place: PlaceArg,
+    #[command(flatten)]
+    pub(super) repository: Repository,
     /// Lock each new backup for at least this long, for example `30d`. Creates the repository if there is none.
     #[arg(long, value_parser = period, value_name = "DURATION")]
     period: Option<u64>,
@@ -34,8 +36,6 @@ pub struct LockArgs {
     /// Do not ask for confirmation.
     #[arg(long, short)]
     yes: bool,
-    #[command(flatten)]
-    pub(super) key: KeyArgs,
 }
 
 fn period(text: &str) -> Result<u64, String> {
@@ -54,8 +54,8 @@ struct Status {
     backups: Vec<BackupInfo>,
 }
 
-pub(super) async fn lock(args: LockArgs, output: Output) -> Result<(), Failure> {
-    let location = locate(&args.place, &args.key).await?;
+pub(super) async fn lock(client: Option<&Client>, mut args: LockArgs, output: Output) -> Result<(), Failure> {
+    let location = args.repository.locate(client).await?;
     let mode = if args.governance { LockMode::Governance } else { LockMode::Compliance };
     let policy = args.period.map(|seconds| LockPolicy { mode, seconds });
     let store = match policy {
@@ -103,7 +103,7 @@ pub(super) async fn lock(args: LockArgs, output: Output) -> Result<(), Failure> 
         if policy.is_some() && catalog.list.backups.iter().any(|backup| !locks.contains_key(&backup.id)) {
             output::put(&format!("to lock the existing backups too, run `{} --renew`", store.commands.lock()));
         }
-        status.warnings.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
+        status.warnings.iter().for_each(|warning| output::warning!("{warning}"));
     });
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `xsan backup prune`.
 
 use super::list::{guest_table, table};
-use super::place::{KeyArgs, PlaceArg, locate};
+use super::place::Repository;
 use crate::commands::arguments::{count, name};
 use crate::commands::consent::confirm;
 use crate::commands::{Failure, Output, output, refused};
@@ -9,6 +9,7 @@ use clap::Args;
 use raft_meta::Schedule;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_backup::{Backup, BackupId, List, Pruned};
 use xsan_backup_client::{Commands, Prune, PruneOptions, Retain};
@@ -19,8 +20,8 @@ pub type Retention = fn(&Schedule, Vec<(u64, BackupId)>) -> BTreeSet<BackupId>;
 
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
-    pub(super) place: PlaceArg,
+    #[command(flatten)]
+    pub(super) repository: Repository,
     /// IDs of backups to delete, regardless of the retention options. The ID of a guest's backup includes its disks.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
@@ -39,8 +40,6 @@ pub struct PruneArgs {
     /// Do not ask for confirmation.
     #[arg(long, short)]
     yes: bool,
-    #[command(flatten)]
-    pub(super) key: KeyArgs,
 }
 
 /// What was done, as programs read it.
@@ -59,8 +58,13 @@ struct Done {
     damaged: Vec<String>,
 }
 
-pub(super) async fn prune(args: PruneArgs, retention: Retention, output: Output) -> Result<(), Failure> {
-    let store = locate(&args.place, &args.key).await?.open().await?;
+pub(super) async fn prune(
+    client: Option<&Client>,
+    mut args: PruneArgs,
+    retention: Retention,
+    output: Output,
+) -> Result<(), Failure> {
+    let store = args.repository.locate(client).await?.open().await?;
     let filter = |backup: &Backup| args.volume.as_ref().is_none_or(|name| backup.name == *name);
     let retain = rule(&args).map(|rule| move |made| retention(&rule, made));
     let retain = retain.as_ref().map(|retain| retain as Retain<'_>);
@@ -68,7 +72,7 @@ pub(super) async fn prune(args: PruneArgs, retention: Retention, output: Output)
     let prune = Prune::plan(&store, &options).await?;
     let list = &prune.catalog.list;
     if let Some(name) = args.volume.as_ref().filter(|_| !list.backups.iter().any(filter)) {
-        let text = format!("there is no backup of volume {name} at {}", args.place);
+        let text = format!("there is no backup of volume {name} at {}", store.place);
         let next = format!("list the backups with `{}`", store.commands.list());
         return Err(refused("not_found", text, &next));
     }
@@ -116,14 +120,14 @@ fn warn_of_damage(staying: &[&Backup], list: &List, commands: &Commands) -> Vec<
         staying.iter().partition(|backup| list.marked.contains_key(&backup.id));
     if !damaged.is_empty() {
         let text = format!("{} of the remaining backups are damaged and do not count towards retention", damaged.len());
-        output::remark(&format!("warning: {text}; `{}` shows details", commands.verify()));
+        output::warning!("{text}; `{}` shows details", commands.verify());
     }
     let volume = |backup: &&Backup| (backup.cluster, backup.volume);
     let sound: BTreeSet<_> = sound.iter().map(volume).collect();
     let lost = damaged.iter().filter(|backup| !sound.contains(&volume(backup)));
     for name in lost.map(|backup| &backup.name).collect::<BTreeSet<_>>() {
         let create = commands.create(name);
-        output::remark(&format!("warning: volume {name} has no intact backup; run `{create}`"));
+        output::warning!("volume {name} has no intact backup; run `{create}`");
     }
     damaged.iter().map(|backup| backup.id.to_string()).collect()
 }

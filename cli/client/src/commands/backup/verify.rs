@@ -1,7 +1,7 @@
 //! `xsan backup verify`.
 
-use super::observer;
-use super::place::{KeyArgs, PlaceArg, read};
+use super::observed;
+use super::place::Repository;
 use crate::commands::output::{self, line};
 use crate::commands::{Failure, Output};
 use clap::Args;
@@ -16,8 +16,8 @@ use xsan_types::{BLOCK_BYTES, format_bytes};
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
-    pub(super) place: PlaceArg,
+    #[command(flatten)]
+    pub(super) repository: Repository,
     /// Verify only these backups: IDs, or the name of a volume or guest for its newest backup.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
@@ -25,8 +25,6 @@ pub struct VerifyArgs {
     /// readability.
     #[arg(long)]
     full: bool,
-    #[command(flatten)]
-    pub(super) key: KeyArgs,
 }
 
 /// What was found, as programs read it.
@@ -69,8 +67,8 @@ struct DamagedGuest {
     damage: String,
 }
 
-pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Output) -> Result<(), Failure> {
-    let (store, mut catalog) = read(&args.place, &args.key).await?;
+pub(super) async fn verify(client: Option<&Client>, mut args: VerifyArgs, output: Output) -> Result<(), Failure> {
+    let (store, mut catalog) = args.repository.read(client).await?;
     let (mut volumes, mut guests) = (BTreeSet::new(), Vec::new());
     for named in &args.backups {
         let guest = catalog.guest(named).ok();
@@ -85,11 +83,11 @@ pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Out
     }
     let is_all = args.backups.is_empty();
     let depth = if args.full { Depth::Full } else { Depth::Quick };
-    let (progress, observer) = observer();
-    let report = progress.during(verify_remaining(&store, depth, (!is_all).then_some(volumes), &observer)).await?;
+    let only = (!is_all).then_some(volumes);
+    let report = observed(async |observer| Ok(verify_remaining(&store, depth, only, observer).await?)).await?;
     if let Err(error) = store.repository.remember(depth, &report).await {
         let text = "cannot record the result in the repository, so `create` and `prune` will not use it";
-        output::remark(&format!("warning: {text}: {error}"));
+        output::warning!("{text}: {error}");
     }
     let mut found = found(&report, &catalog.list, depth);
     let is_wanted = |id| is_all || guests.contains(&id);
@@ -105,7 +103,7 @@ pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Out
     }
     if let Some(client) = client {
         let damaged = catalog.list.backups.iter().filter(|it| report.damaged.iter().any(|one| one.id == it.id));
-        found.schedules_started = run_schedules(&client, damaged).await;
+        found.schedules_started = run_schedules(client, damaged).await;
     }
     let locked = if found.is_nothing() { None } else { store.with_locked_versions().await };
     output::show(output, &found, || print(&found, &store, args.full));

@@ -7,7 +7,7 @@ mod progress;
 pub(super) use self::progress::Progress;
 pub(super) use xsan_virt::image::{Disk, of_volume, open};
 
-use super::arguments::{count, name, size, snapshot_name};
+use super::arguments::{count, name, name_or_snapshot, size};
 use super::{Failure, Output, output, refused, sources, warnings};
 use crate::signals::Signals;
 use clap::Args;
@@ -79,7 +79,7 @@ impl From<NewVolume> for image::NewVolume {
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// Volume or snapshot to export.
-    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = volume_or_snapshot)]
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = name_or_snapshot)]
     volume: String,
     /// Image file to create, or `-` to write a raw image to standard output.
     file: PathBuf,
@@ -98,10 +98,6 @@ pub struct ExportArgs {
     allow_plain: bool,
 }
 
-fn volume_or_snapshot(text: &str) -> Result<String, String> {
-    if text.contains('@') { snapshot_name(text).map(|name| name.to_string()) } else { name(text) }
-}
-
 /// The first volume of an import, and those for the further disks of an appliance.
 #[derive(Serialize)]
 struct Imported<'a> {
@@ -112,38 +108,28 @@ struct Imported<'a> {
 
 pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) -> Result<(), Failure> {
     let ImportArgs {
-        image,
-        volume,
-        size,
-        new,
-        existing,
-        instant,
-        format,
-        trusted,
-        disk,
-        skip_checksums,
-        ignore_snapshots,
-        temp_dir,
+        image, volume, size, new, format, trusted, disk, skip_checksums, ignore_snapshots, temp_dir, ..
     } = args;
-    if instant {
+    if args.instant {
         let (source, NewVolume { pool, policy }) =
             (sources::image_location(&image, format, trusted, ignore_snapshots)?, new);
         let request = CreateImport { name: volume, source, size, pool, policy, encrypt: false, allow_plain: false };
-        return sources::create_and_show(client, &request, output).await;
+        let volume = sources::create(client, &request).await?;
+        let text =
+            format!("volume {} is ready, and is being copied from {}: {}", volume.name, request.source, volume.uri);
+        output::done(output, &volume, &text);
+        return Ok(());
     }
     if sources::nbd_uri(&image).is_some() && !image.exists() {
-        return Err(Failure::Usage(
-            "an NBD export can only be imported in place".into(),
-            Some("pass --instant".into()),
-        ));
+        return Err(Failure::usage("an NBD export can only be imported in place", "pass --instant"));
     }
-    let new = (!existing).then(|| new.into());
+    let new = (!args.existing).then(|| new.into());
     let options =
         ImportOptions { image, format, trusted, volume, size, new, disk, skip_checksums, ignore_snapshots, temp_dir };
     let progress = Arc::new(Progress::new(0));
     let shown = Arc::clone(&progress);
     let observer = move |event| match event {
-        Event::Note(text) => Progress::remark(&text),
+        Event::Note(text) => xsan_bench_client::progress::note(&text),
         Event::Progress { done, total } => shown.set(done, total),
     };
     let mut import = Import::new(client, options, Arc::new(observer));
@@ -196,11 +182,6 @@ pub(super) async fn export(client: &Client, args: ExportArgs, output: Output) ->
     Ok(())
 }
 
-/// The free space of a volume's pool, if it is known to be less than `data` bytes.
-pub(super) async fn too_little_room(client: &Client, volume: &VolumeInfo, data: u64) -> Option<u64> {
-    client.status().await.ok()?.pool(&volume.pool).ok()?.room.free_bytes.filter(|free| *free < data)
-}
-
 /// Runs `work` until a signal arrives. It is then dropped, so that the caller can clean up.
 pub(super) async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut signals = Signals::new()?;
@@ -209,20 +190,5 @@ pub(super) async fn unless_interrupted<T>(work: impl Future<Output = Result<T, F
         () = signals.wait() => Err(refused("closed", "interrupted".into(), "")),
         () = hangup::wait() => Err(refused("closed", "interrupted: the terminal was closed".into(), "")),
         done = work => done,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_snapshot_is_named_behind_its_volume() {
-        for good in ["vm1", "vm1@monday"] {
-            assert_eq!(volume_or_snapshot(good), Ok(good.to_owned()));
-        }
-        for wrong in ["", "@monday", "vm1@", "a/b@monday"] {
-            assert!(volume_or_snapshot(wrong).is_err(), "{wrong:?}");
-        }
     }
 }

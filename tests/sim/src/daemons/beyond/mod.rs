@@ -25,7 +25,6 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 use workload::Tracked;
-use xsan_admin::Cluster;
 use xsan_api::{Fate, Unreadable};
 use xsan_control::survival;
 use xsan_control::survival::Scenario;
@@ -234,7 +233,7 @@ impl Beyond {
     async fn unreadable(&self, volume: &Tracked) -> Option<Unreadable> {
         let (host, mut lost) = (self.fleet.any()?.host, Unreadable::default());
         while lost.end < workload::VOLUME_BYTES {
-            lost.append(host.unreadable(volume.name.clone(), lost.end).await.ok()?);
+            lost.append(host.serving().unreadable(&volume.name, lost.end).await.ok()?);
         }
         Some(lost)
     }

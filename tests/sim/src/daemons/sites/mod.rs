@@ -15,10 +15,10 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::future::pending;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::{ReplicationInfo, ReplicationRole, Severity};
-use xsan_env::lock;
+use xsan_env::Mutex;
 use xsan_gateway::nbd::proto::command;
 
 const VOLUMES: [&str; 2] = ["data", "log"];
@@ -87,8 +87,8 @@ impl Sites {
     }
 
     fn report(&self) -> Report {
-        let writes = lock(&self.history).1;
-        Report { writes, reads: lock(&self.verified).len() as u64, ..self.fleets[0].report() }
+        let writes = self.history.lock().1;
+        Report { writes, reads: self.verified.lock().len() as u64, ..self.fleets[0].report() }
     }
 
     fn note(&self, event: &str) {
@@ -248,15 +248,15 @@ impl Sites {
     async fn write_blocks(&self, site: usize, image: &mut Image, count: u64, dice: &mut Dice) {
         for _ in 0..count {
             let (number, block, is_trim) =
-                (lock(&self.history).1 + 1, dice.below(BLOCKS as u64) as usize, dice.chance(150));
+                (self.history.lock().1 + 1, dice.below(BLOCKS as u64) as usize, dice.chance(150));
             let volume = (number % 2) as usize;
             image[volume][block] = if is_trim { 0 } else { number };
-            lock(&self.history).0.insert(*image);
-            lock(&self.history).1 = number;
+            self.history.lock().0.insert(*image);
+            self.history.lock().1 = number;
             let (data, offset) = (number.to_le_bytes().repeat(BLOCK / 8), (block * BLOCK) as u64);
             let host = Mutex::new(Dice::new(dice.word()));
             let attempt = || async {
-                let machine = lock(&host).below(HOSTS) as usize;
+                let machine = host.lock().below(HOSTS) as usize;
                 let daemon = self.fleets[site].machines()[machine].daemon().ok_or("it is down")?;
                 let mut client = daemon.open(VOLUMES[volume]).await?;
                 let written = if is_trim {
@@ -324,7 +324,7 @@ impl Sites {
     async fn force(&self, site: usize) -> Image {
         self.note("a forced failover");
         let image = self.promote(site, true).await;
-        if !lock(&self.history).0.contains(&image) {
+        if !self.history.lock().0.contains(&image) {
             self.fail("a forced failover gives a state that the group never had".to_owned());
         }
         image
@@ -352,11 +352,11 @@ impl Sites {
         self.until("the replication of the last write", attempt).await;
         for (site, name) in NAMES.iter().enumerate() {
             for point in self.group_until(site, "a list", |_| true).await.points {
-                if !lock(&self.verified).insert((site, point.name.clone())) {
+                if !self.verified.lock().insert((site, point.name.clone())) {
                     continue;
                 }
                 // A point may expire meanwhile.
-                if self.read(site, Some(&point.name)).await.is_ok_and(|image| !lock(&self.history).0.contains(&image)) {
+                if self.read(site, Some(&point.name)).await.is_ok_and(|image| !self.history.lock().0.contains(&image)) {
                     self.fail(format!("{} at {name} is a state that the group never had", point.name));
                 }
             }
