@@ -136,6 +136,8 @@ pub struct CreateVolume {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypt: bool,
     /// The volume that it will be a copy of.
+    // Release 0.3.0 refuses the field, even if it is null.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_of: Option<crate::Original>,
     /// Its labels and its description.
     #[serde(flatten)]

@@ -110,11 +110,13 @@ impl<'a> Run<'a> {
         Ok(Self { client, status, observer, cluster, store, list, volumes, at_place: earlier, _locks: locks })
     }
 
-    /// Those for this repository. Releases up to 0.3.0 did not label them.
+    /// Whether a snapshot is for this repository. Releases up to 0.3.0 did not label them.
+    fn is_own(&self, snapshot: &SnapshotInfo) -> bool {
+        snapshot.labels.labels.get(REPOSITORY_LABEL).is_none_or(|other| *other == self.store.repository.id())
+    }
+
     fn earlier(&self) -> Vec<SnapshotInfo> {
-        let id = self.store.repository.id();
-        let is_own = |it: &&SnapshotInfo| it.labels.labels.get(REPOSITORY_LABEL).is_none_or(|other| *other == id);
-        self.at_place.iter().filter(is_own).cloned().collect()
+        self.at_place.iter().filter(|it| self.is_own(it)).cloned().collect()
     }
 
     fn transfer(&mut self) -> Transfer<'_> {
@@ -150,6 +152,11 @@ impl<'a> Run<'a> {
         let backups = self.back_up(name, whole).await?;
         for snapshot in &self.earlier() {
             snapshots::delete(self.client, snapshot, self.observer).await;
+        }
+        for SnapshotInfo { volume, name, .. } in self.at_place.iter().filter(|it| !self.is_own(it)) {
+            let delete = command!("snapshot delete {}@{}", volume, name);
+            self.observer
+                .notice(&format!("another repository at this location has a base; if it is gone, run `{delete}`"));
         }
         Ok(backups)
     }

@@ -104,7 +104,8 @@ impl Head {
         let mut locked = secret.to_vec();
         if let Some(user) = user {
             // The salt is new, so the lock is, and 0 is used once.
-            let sealed = user.canonical().lock(&salt).seal_in_place_append_tag(nonce(), Aad::from(&bytes), &mut locked);
+            let user = if key_text::is_lossy(&user.0) { user.clone() } else { user.canonical() };
+            let sealed = user.lock(&salt).seal_in_place_append_tag(nonce(), Aad::from(&bytes), &mut locked);
             sealed.expect("32 bytes are not too many");
         }
         bytes.extend(locked);
@@ -178,6 +179,13 @@ mod tests {
     fn a_new_repository_is_locked_with_the_decoded_text() {
         let (bytes, _) = Head::make(7, 8, [9; 32], UserKey::new(b" gr\xfcn \r\n").as_ref());
         assert!(Head::read(&bytes).unwrap().unlock(&UserKey::new("grün".as_bytes()).unwrap()).is_some());
+    }
+
+    #[test]
+    fn bytes_that_cannot_be_decoded_stay_a_part_of_the_key() {
+        let (own, other) = (UserKey::new(b"\xef\xbb\xbfgr\xfcn"), UserKey::new(b"\xef\xbb\xbfgr\xe4n"));
+        let head = Head::read(&Head::make(7, 8, [9; 32], own.as_ref()).0).unwrap();
+        assert!(head.unlock(&own.unwrap()).is_some() && head.unlock(&other.unwrap().canonical()).is_none());
     }
 
     #[test]

@@ -14,13 +14,21 @@ const TEXT_BYTES_MAX: usize = 16 << 10;
 /// The text of a file, with LF line endings and without a byte order mark or trailing line endings. `None` if it is binary.
 pub fn text(bytes: &[u8]) -> Option<String> {
     let bytes = Some(bytes).filter(|bytes| bytes.len() <= TEXT_BYTES_MAX)?;
-    // A byte order mark overrides this choice.
-    let encoding = if str::from_utf8(bytes).is_ok() { UTF_8 } else { WINDOWS_1252 };
-    let text = encoding.decode(bytes).0.replace("\r\n", "\n").replace('\r', "\n");
+    let text = encoding(bytes).decode(bytes).0.replace("\r\n", "\n").replace('\r', "\n");
     // A program that knows nothing of UTF-16 may have added or removed one byte of a line ending.
     let text = text.trim_end_matches(['\n', '\x1a', char::REPLACEMENT_CHARACTER]);
     let is_binary = text.chars().any(|char| char.is_control() && !char.is_whitespace());
     (!is_binary).then(|| text.to_owned())
+}
+
+/// A byte order mark overrides this choice.
+fn encoding(bytes: &[u8]) -> &'static encoding_rs::Encoding {
+    if str::from_utf8(bytes).is_ok() { UTF_8 } else { WINDOWS_1252 }
+}
+
+/// Whether [`text`] drops bytes that tell this file from others. Such a file locks a repository as it is.
+pub fn is_lossy(bytes: &[u8]) -> bool {
+    bytes.contains(&0x1a) || encoding(bytes).decode(bytes).2
 }
 
 /// The same for all files with this text. It is part of the format, together with [`text`].

@@ -73,8 +73,16 @@ fn has_ended(status: &ClusterStatus, alarm: Alarm, subject: &str, device: &str) 
     let any = |test: &dyn Fn(&Problem) -> bool| status.problems.iter().any(test);
     match alarm {
         Alarm::RedundancyLost => {
-            let is_doubtful =
-                any(&|it| it.alarm == Some(alarm) || it.stalls() || it.code == HealthCode::POSITIONS_UNCHECKED);
+            // A lack of space or of a key says nothing about shards.
+            let is_unrelated = |it: &Problem| {
+                matches!(it.code, HealthCode::QUOTA_REACHED | HealthCode::KEY_MISSING)
+                    || it.alarm == Some(Alarm::VolumeFull)
+            };
+            let is_doubtful = any(&|it| {
+                it.alarm == Some(alarm)
+                    || it.stalls() && !is_unrelated(it)
+                    || it.code == HealthCode::POSITIONS_UNCHECKED
+            });
             !is_doubtful && status.pools.iter().all(|pool| pool.positions_down == 0)
         }
         Alarm::DeviceFull => status.devices().any(|(node, it)| {

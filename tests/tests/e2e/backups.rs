@@ -315,6 +315,7 @@ async fn two_repositories_at_one_location_each_keep_their_own_base() {
     std::fs::rename(&place, &shelf).expect("a rename");
     let second = create();
     assert!(second.code == 0 && !second.stderr.contains("interrupted"), "{second:?}");
+    assert!(second.stderr.contains("xsan snapshot delete vm1@"), "{second:?}");
     assert_eq!(cluster.ok(&["backup", "list", &place]).as_array().map(Vec::len), Some(1));
 
     std::fs::remove_dir_all(&place).and_then(|()| std::fs::rename(&shelf, &place)).expect("the first one is back");
