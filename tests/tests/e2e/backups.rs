@@ -308,9 +308,13 @@ async fn two_repositories_at_one_location_each_keep_their_own_base() {
     cluster.create_volume("vm1", "64MiB");
     let root = place(&cluster);
     let (place, shelf) = (format!("{root}/mounted"), format!("{root}/shelf"));
-    let create = || cluster.run(&["backup", "create", "vm1", "--to", &place]);
+    let create = || {
+        std::fs::create_dir_all(&place).expect("a mount point");
+        cluster.run(&["backup", "create", "vm1", "--to", &place])
+    };
     cluster.guest("vm1").await.write(0, &noise(4 * MIB), 0).await.expect("a write");
-    assert_eq!(create().code, 0);
+    let first = create();
+    assert_eq!(first.code, 0, "{first:?}");
 
     std::fs::rename(&place, &shelf).expect("a rename");
     let second = create();
