@@ -40,7 +40,12 @@ impl Story {
             fleet.env.sleep(7 * SECOND).await;
             let reconnected = fleet.env.timeout(SECOND / 2, home.open_as("unix:guest", used)).await;
             let mut client = reconnected.expect("a recorded client needs no quorum").expect("it opens");
-            client.read(0, BYTES as u64).await.expect("a read");
+            // A journal member behind the broken link cannot confirm a read (P8), or be replaced.
+            let (view, leader) = (coordinator.host.view(), coordinator.host.serving().member());
+            let set = view.volume_named(used).and_then(|it| it.register().set.clone()).expect("it has a journal");
+            if !set.members.iter().any(|it| leader.is(view.devices[&it.device].node)) {
+                client.read(0, BYTES as u64).await.expect("a read");
+            }
             let (route, body) = (format!("DELETE /v1/volumes/{used}"), json!({ "with_snapshots": true }));
             let refusal = coordinator.call::<Value>(&route, &body).await.expect_err("it is in use");
             assert_eq!(refusal.code, "in_use", "{refusal:?}");
