@@ -316,11 +316,15 @@ async fn two_repositories_at_one_location_each_keep_their_own_base() {
     let first = create();
     assert_eq!(first.code, 0, "{first:?}");
 
-    std::fs::rename(&place, &shelf).expect("a rename");
+    let other = format!("{root}/other");
+    std::fs::create_dir(&other).expect("another disk");
+    cluster.create_volume("vm2", "1MiB");
+    cluster.ok(&["backup", "create", "vm2", "--to", &other]);
+    std::fs::rename(&place, &shelf).and_then(|()| std::fs::rename(&other, &place)).expect("it is mounted");
     let second = create();
     assert!(second.code == 0 && !second.stderr.contains("interrupted"), "{second:?}");
     assert!(second.stderr.contains("xsan snapshot delete vm1@"), "{second:?}");
-    assert_eq!(cluster.ok(&["backup", "list", &place]).as_array().map(Vec::len), Some(1));
+    assert_eq!(cluster.ok(&["backup", "list", &place]).as_array().map(Vec::len), Some(2));
 
     std::fs::remove_dir_all(&place).and_then(|()| std::fs::rename(&shelf, &place)).expect("the first one is back");
     let third = create().json();
