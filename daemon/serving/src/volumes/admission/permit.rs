@@ -64,13 +64,17 @@ impl<'a> Permit<'a> {
         let touched_bytes = (offset % BLOCK_BYTES + data_bytes).next_multiple_of(BLOCK_BYTES);
         let (Attached { env, volume, .. }, quota) = (attached, &attached.account.quota);
         let limit = matches!(change, Change::Write(..)).then(|| attached.meta.view().quota(attached.id)).flatten();
-        let _quota = match limit.map(|limit| quota.admit(volume, limit, touched_bytes).ok_or(limit)) {
-            Some(Err(limit)) => Some(Box::pin(quota.admit_exactly(env, volume, limit, offset, data_bytes)).await?),
-            admitted => admitted.and_then(Result::ok),
-        };
-        let (pool, charge, waiting) = (None, None, None);
+        let (_quota, pool, charge, waiting) = (None, None, None, None);
         let mut permit =
             Self { attached, change, client_left, data_bytes, touched_bytes, _quota, pool, charge, waiting };
+        if let Some(limit) = limit {
+            permit._quota = Some(match quota.admit(volume, limit, touched_bytes) {
+                Some(counted) => counted,
+                None => {
+                    Box::pin(quota.admit_exactly(env, volume, limit, offset, data_bytes, || permit.must_end())).await?
+                }
+            });
+        }
         if let Err(error) = permit.enter_pool().await {
             Box::pin(permit.renew(error)).await?;
         }

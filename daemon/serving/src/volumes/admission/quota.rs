@@ -5,6 +5,7 @@
 
 use super::Counted;
 use lsm_block::{Volume, VolumeError};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -15,6 +16,8 @@ use xsan_types::{BLOCK_BYTES, ErrorKind};
 const COUNT_EVERY: Duration = Duration::from_secs(2);
 /// A recount needs the metadata, which may have no quorum.
 const COUNTED_WITHIN: Duration = Duration::from_secs(20);
+/// How often a waiting write checks whether it is still wanted.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct Quota {
@@ -38,7 +41,7 @@ impl Quota {
         (fits || bytes == 0).then_some(added)
     }
 
-    /// The same for a write that fits only as far as it overwrites data, or after a recount.
+    /// The same for a write that fits only as far as it overwrites data, or after a recount. It waits for that until it `must_end`.
     pub async fn admit_exactly(
         &self,
         env: &Env,
@@ -46,29 +49,46 @@ impl Quota {
         limit: u64,
         offset: u64,
         length: u64,
+        must_end: impl Fn() -> bool,
     ) -> Result<Counted<'_>, VolumeError> {
         let (arrived, runs) = (env.now(), volume.allocation(offset, length, usize::MAX).await?);
         let new = runs.iter().filter(|run| run.hole).map(|run| run.blocks * BLOCK_BYTES).sum();
         if let Some(added) = self.admit(volume, limit, new) {
             return Ok(added);
         }
-        let mut counted_at = self.counted_at.lock().await;
-        // Otherwise another waiting write has just recounted.
-        if *counted_at < arrived {
-            env.sleep(COUNT_EVERY.saturating_sub(env.now().since(*counted_at))).await;
-            *counted_at = env.now();
-            // The first answer may come from a checkpoint that was already running.
-            for _ in 0..2 {
-                match env.timeout(COUNTED_WITHIN, volume.count_live()).await {
-                    Some(Err(error)) if matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Closed) => {
-                        return Err(error);
-                    }
-                    // The last known count decides.
-                    _ => {}
-                }
+        let mut recount = pin!(self.recount(env, volume, arrived));
+        loop {
+            match env.timeout(CHECK_EVERY, &mut recount).await {
+                Some(counted) => break counted?,
+                None if must_end() => return Err(VolumeError::Closed),
+                None => {}
             }
         }
         let admitted = self.admit(volume, limit, new).ok_or(VolumeError::QuotaReached);
         admitted.inspect_err(|_| self.refused_bytes.store(new, Ordering::Relaxed))
     }
+
+    /// Counts the live data, unless another write has done so since this one `arrived`.
+    async fn recount(&self, env: &Env, volume: &Volume, arrived: Moment) -> Result<(), VolumeError> {
+        let mut counted_at = self.counted_at.lock().await;
+        if *counted_at >= arrived {
+            return Ok(());
+        }
+        env.sleep(COUNT_EVERY.saturating_sub(env.now().since(*counted_at))).await;
+        let began = env.now();
+        // The first answer may come from a checkpoint that was already running.
+        for _ in 0..2 {
+            match env.timeout(COUNTED_WITHIN, volume.count_live()).await {
+                Some(Err(error)) if matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Closed) => return Err(error),
+                // The last known count decides.
+                _ => {}
+            }
+        }
+        // Not earlier: an abandoned recount must not decide for the other writes.
+        *counted_at = began;
+        Ok(())
+    }
 }
+
+#[cfg(test)]
+mod tests;
