@@ -334,6 +334,19 @@ fn redundancy_is_back_only_when_all_volumes_were_checked() {
 }
 
 #[test]
+fn redundancy_is_back_although_a_volume_has_reached_its_quota() {
+    let (mut cluster, raised) = (Cluster::new(3, "2+1"), &mut Alarms::default());
+    set_option(&mut cluster, QUOTA, 1 << 20);
+    for (down, expected) in [(vec![3], "redundancy_lost"), (vec![], "redundancy_back")] {
+        (cluster.down, cluster.lacks) = (down, Some(vec![]));
+        let mut facts = cluster.facts();
+        let owner = served(&mut facts, cluster.volume);
+        (owner.space, owner.exceeds_quota) = (Some(Space { live_bytes: 1 << 20, ..Space::default() }), true);
+        assert_eq!(alarms(raised, &facts), [expected]);
+    }
+}
+
+#[test]
 fn a_full_device_has_space_again_only_when_its_node_reports_that() {
     let (cluster, raised) = (Cluster::new(3, "2+1"), &mut Alarms::default());
     let mut facts = cluster.facts();
