@@ -5,7 +5,7 @@
 //! that came over TLS. Against abuse it is bounded in time, in options and in bytes ([`crate::Limits`]).
 
 use super::handshake::{Handshake, Step, greeting};
-use super::proto::{OPTION_HEADER_BYTES, OptionHeader, info, option};
+use super::proto::{OPTION_HEADER_BYTES, info, option, option_header};
 use super::transmission::{End, Terms, Transmission, finish};
 use crate::export::{Export, ExportInfo, OpenError};
 use crate::server::Shared;
@@ -87,7 +87,6 @@ where
         state: Handshake::new(tls.mode),
         deadline: shared.env.now().after(shared.limits.handshake_for),
         options: 0,
-        has_time_limit: false,
         acceptor: tls.acceptor.clone(),
     };
     match negotiator.greet(&mut stream).await {
@@ -143,8 +142,6 @@ struct Negotiator<'a> {
     /// The client must be through with its options by then.
     deadline: Moment,
     options: u32,
-    /// The last option was a GO with [`info::TIME_LIMIT`].
-    has_time_limit: bool,
     acceptor: Option<TlsAcceptor>,
 }
 
@@ -187,7 +184,7 @@ impl Negotiator<'_> {
                     let opened = self.open(stream, &query.name).await?;
                     self.send(stream, &self.state.info_reply(&query, opened.as_ref().map(|(_, info)| info))).await?;
                     if let Ok((export, info)) = opened {
-                        return Ok(Agreed::Serve(export, self.terms(&query.name, &info)));
+                        return Ok(Agreed::Serve(export, self.terms(&query.name, &info, &query.items)));
                     }
                 }
                 Step::Info(query) => {
@@ -199,7 +196,7 @@ impl Negotiator<'_> {
                     let Ok((export, info)) = self.open(stream, &name).await? else { return Err(Closed) };
                     let bytes = self.state.export_name_reply(&name, &info);
                     self.send(stream, &bytes).await?;
-                    return Ok(Agreed::Serve(export, self.terms(&name, &info)));
+                    return Ok(Agreed::Serve(export, self.terms(&name, &info, &[])));
                 }
             }
         }
@@ -214,7 +211,7 @@ impl Negotiator<'_> {
         }
         let mut header = [0; OPTION_HEADER_BYTES];
         self.receive(stream, &mut header).await?;
-        let OptionHeader { code, length } = OptionHeader::parse(&header).map_err(|_| Closed)?;
+        let (code, length) = option_header(&header).ok_or(Closed)?;
         if length > OPTION_BYTES_MAX {
             if length > OPTION_BYTES_SKIPPED {
                 return Err(Closed);
@@ -235,12 +232,11 @@ impl Negotiator<'_> {
             self.acceptor = Some(config.into());
             self.state.offer_tls();
         }
-        self.has_time_limit = code == option::GO && info::is_requested(&data, info::TIME_LIMIT);
         Ok(self.state.option(code, &data))
     }
 
-    fn terms(&self, name: &str, export: &ExportInfo) -> Terms {
-        let has_time_limit = self.has_time_limit && !self.guard.session().reconnects();
+    fn terms(&self, name: &str, export: &ExportInfo, items: &[u16]) -> Terms {
+        let has_time_limit = items.contains(&info::TIME_LIMIT) && !self.guard.session().reconnects();
         Terms { rules: self.state.rules(name, export), has_time_limit }
     }
 

@@ -38,8 +38,7 @@ pub struct InfoQuery {
     /// GO: start the transmission after the reply.
     pub go: bool,
     /// Items asked for.
-    wants_name: bool,
-    wants_description: bool,
+    pub items: Vec<u16>,
 }
 
 /// Wish to see or choose metadata contexts.
@@ -252,10 +251,10 @@ impl Handshake {
         // Sent unasked as well: the smallest block may be larger than the default of one byte.
         let sizes = [export.block_min, export.block_preferred, export.payload_max].map(u32::to_be_bytes);
         item(info::BLOCK_SIZE, &[sizes.as_flattened()]);
-        if query.wants_name {
+        if query.items.contains(&info::NAME) {
             item(info::NAME, &[export.name.as_bytes()]);
         }
-        if query.wants_description && !export.description.is_empty() {
+        if query.items.contains(&info::DESCRIPTION) && !export.description.is_empty() {
             item(info::DESCRIPTION, &[clip(&export.description).as_bytes()]);
         }
         bytes.extend(ack(code));
@@ -360,12 +359,7 @@ fn parse_info(code: u32, data: &[u8]) -> Option<InfoQuery> {
     if reader.0.len() != usize::from(count) * 2 {
         return None;
     }
-    let mut query = InfoQuery { name, go: code == option::GO, wants_name: false, wants_description: false };
-    while let Some(item) = reader.u16() {
-        query.wants_name |= item == info::NAME;
-        query.wants_description |= item == info::DESCRIPTION;
-    }
-    Some(query)
+    Some(InfoQuery { name, go: code == option::GO, items: std::iter::from_fn(|| reader.u16()).collect() })
 }
 
 fn parse_meta(code: u32, data: &[u8]) -> Option<MetaQuery> {

@@ -101,12 +101,6 @@ pub mod info {
     pub const BLOCK_SIZE: u16 = 3;
     /// XSAN's own, without a reply: requests are to fail if their data stays offline. Other servers must ignore it.
     pub(crate) const TIME_LIMIT: u16 = 0x5853;
-
-    /// Whether the data of an INFO or GO option lists `item`.
-    pub(crate) fn is_requested(data: &[u8], item: u16) -> bool {
-        let mut reader = super::Reader(data);
-        reader.string().and_then(|_| reader.u16()).is_some() && std::iter::from_fn(|| reader.u16()).any(|it| it == item)
-    }
 }
 
 /// Transmission flags.
@@ -319,30 +313,13 @@ pub fn string(bytes: &[u8]) -> Option<&str> {
 #[error("wrong magic number")]
 pub struct Malformed;
 
-/// Head of an option: 16 bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OptionHeader {
-    /// Which option.
-    pub code: u32,
-    /// Bytes of data that follow.
-    pub length: u32,
-}
-
-/// Bytes of an [`OptionHeader`].
+/// Bytes of the head of an option.
 pub const OPTION_HEADER_BYTES: usize = 16;
 
-impl OptionHeader {
-    /// Reads a head.
-    ///
-    /// # Errors
-    /// [`Malformed`]: this is no option; close the connection.
-    pub fn parse(bytes: &[u8; OPTION_HEADER_BYTES]) -> Result<Self, Malformed> {
-        let mut reader = Reader(bytes);
-        match (reader.u64(), reader.u32(), reader.u32()) {
-            (Some(OPTION_MAGIC), Some(code), Some(length)) => Ok(Self { code, length }),
-            _ => Err(Malformed),
-        }
-    }
+/// The code of an option, and the bytes of data that follow its head. `None`: this is no option; close the connection.
+pub fn option_header(bytes: &[u8; OPTION_HEADER_BYTES]) -> Option<(u32, u32)> {
+    let mut reader = Reader(bytes);
+    (reader.u64()? == OPTION_MAGIC).then_some((reader.u32()?, reader.u32()?))
 }
 
 /// A request header as it came; nothing is checked but the magic number.

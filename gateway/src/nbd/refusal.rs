@@ -1,7 +1,7 @@
 //! The handshake with a client that the gateway cannot admit. It reports the reason, which a closed socket would not.
 
 use super::handshake::{greeting, reply};
-use super::proto::{OPTION_HEADER_BYTES, OptionHeader, option, option_reply};
+use super::proto::{OPTION_HEADER_BYTES, option, option_header, option_reply};
 use std::io;
 use xsan_env::Stream;
 
@@ -15,7 +15,7 @@ pub(crate) async fn refuse(stream: &Stream, reason: &str) -> io::Result<()> {
     loop {
         let mut header = [0; OPTION_HEADER_BYTES];
         stream.read_exact(&mut header).await?;
-        let Ok(OptionHeader { code, length: length @ ..=OPTION_BYTES_MAX }) = OptionHeader::parse(&header) else {
+        let Some((code, length @ ..=OPTION_BYTES_MAX)) = option_header(&header) else {
             return Ok(());
         };
         stream.read_exact(&mut vec![0; length as usize]).await?;
