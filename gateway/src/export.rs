@@ -80,6 +80,10 @@ pub enum ReadPiece {
 }
 
 impl ReadPiece {
+    pub(crate) fn is_hole(&self) -> bool {
+        matches!(self, Self::Hole(_))
+    }
+
     /// Its length.
     pub(crate) fn bytes(&self) -> u64 {
         match self {

@@ -140,13 +140,12 @@ impl Export for MemoryExport {
     }
 
     fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {
-        let is_hole = |piece: &ReadPiece| matches!(piece, ReadPiece::Hole(_));
         let extent = |run: &[ReadPiece]| {
-            let hole = is_hole(&run[0]);
+            let hole = run[0].is_hole();
             StatusExtent { length: run.iter().map(ReadPiece::bytes).sum(), hole, zero: hole }
         };
         let pieces = self.pieces(offset..offset + length);
-        let runs = pieces.chunk_by(|one, next| is_hole(one) == is_hole(next));
+        let runs = pieces.chunk_by(|one, next| one.is_hole() == next.is_hole());
         Box::pin(ready(Ok(runs.take(extents_max).map(extent).collect())))
     }
 }

@@ -223,20 +223,6 @@ pub enum Errno {
     NotSup = 95,
 }
 
-impl Errno {
-    /// What a client is told of an error; `None`: nothing, its connection ends.
-    pub fn of(error: crate::ExportError) -> Option<Self> {
-        use crate::ExportError as E;
-        match error {
-            E::Invalid => Some(Errno::Inval),
-            E::NoSpace => Some(Errno::NoSpc),
-            E::ReadOnly | E::Taken => Some(Errno::Perm),
-            E::Io | E::Unavailable => Some(Errno::Io),
-            E::Moved => None,
-        }
-    }
-}
-
 /// How requests and replies look on a connection; fixed by the handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Style {

@@ -209,15 +209,14 @@ pub fn error(output: &mut Output, style: Style, echo: Echo, refusal: Refusal) {
 ///
 /// The pieces must add up to `length`: checked by the caller with [`pieces_fit`].
 pub fn read(output: &mut Output, style: Style, echo: Echo, length: u32, fragment: bool, pieces: Vec<ReadPiece>) {
-    let is_hole = |piece: &ReadPiece| matches!(piece, ReadPiece::Hole(_));
     if style == Style::Simple {
         output.inline(simple(0, echo.cookie));
         content(output, pieces);
     } else if length == 0 {
         output.inline(chunk_head(style, echo, true, chunk::NONE, 0));
-    } else if pieces.iter().all(is_hole) {
+    } else if pieces.iter().all(ReadPiece::is_hole) {
         hole_chunk(output, style, echo, true, echo.offset, length);
-    } else if fragment && pieces.iter().any(is_hole) {
+    } else if fragment && pieces.iter().any(ReadPiece::is_hole) {
         fragments(output, style, echo, length, pieces);
     } else {
         data_head(output, style, echo, true, echo.offset, length as usize);
@@ -235,24 +234,18 @@ fn content(output: &mut Output, pieces: impl IntoIterator<Item = ReadPiece>) {
 }
 
 /// One chunk per run of data or holes; neighbours of a kind are joined.
-fn fragments(output: &mut Output, style: Style, echo: Echo, length: u32, pieces: Vec<ReadPiece>) {
+fn fragments(output: &mut Output, style: Style, echo: Echo, length: u32, mut pieces: Vec<ReadPiece>) {
     let end = echo.offset + u64::from(length);
     let mut offset = echo.offset;
-    let mut pieces = pieces.into_iter().filter(|piece| piece.bytes() > 0).peekable();
-    while let Some(first) = pieces.next() {
-        let is_hole = matches!(first, ReadPiece::Hole(_));
-        let mut bytes = first.bytes();
-        let mut run = vec![first];
-        while let Some(next) = pieces.next_if(|next| matches!(next, ReadPiece::Hole(_)) == is_hole) {
-            bytes += next.bytes();
-            run.push(next);
-        }
+    pieces.retain(|piece| piece.bytes() > 0);
+    for run in pieces.chunk_by(|one, next| one.is_hole() == next.is_hole()) {
+        let bytes: u64 = run.iter().map(ReadPiece::bytes).sum();
         let last = offset + bytes == end;
-        if is_hole {
+        if run[0].is_hole() {
             hole_chunk(output, style, echo, last, offset, u32::try_from(bytes).unwrap_or(u32::MAX));
         } else {
             data_head(output, style, echo, last, offset, usize::try_from(bytes).unwrap_or(0));
-            content(output, run);
+            content(output, run.iter().cloned());
         }
         offset += bytes;
     }

@@ -319,11 +319,6 @@ impl Input {
         }
     }
 
-    /// Bytes received and not yet consumed.
-    fn pending(&self) -> &[u8] {
-        self.buffer.get(self.start..self.end).unwrap_or_default()
-    }
-
     /// Where the next bytes belong; never empty while a request or payload is incomplete.
     pub fn room(&mut self) -> &mut [u8] {
         if !matches!(self.taking, Taking::Payload(..)) {
@@ -377,7 +372,9 @@ impl Input {
     /// [`Malformed`]: the stream is lost.
     pub fn header(&self) -> Result<Option<UnverifiedRequest>, Malformed> {
         match self.taking {
-            Taking::Header => UnverifiedRequest::parse(self.style, self.pending()),
+            Taking::Header => {
+                UnverifiedRequest::parse(self.style, self.buffer.get(self.start..self.end).unwrap_or_default())
+            }
             _ => Ok(None),
         }
     }
@@ -387,17 +384,14 @@ impl Input {
     pub fn begin(&mut self, plan: PayloadPlan) -> bool {
         let header = self.style.request_bytes();
         let there = self.end - self.start - header;
+        if matches!(plan, PayloadPlan::Keep(bytes) if bytes < LARGE_PAYLOAD && there < bytes as usize) {
+            return false;
+        }
+        self.start += header;
         match plan {
-            PayloadPlan::Close | PayloadPlan::Keep(0) => self.start += header,
-            PayloadPlan::Keep(bytes) if bytes < LARGE_PAYLOAD => {
-                if there < bytes as usize {
-                    return false;
-                }
-                self.start += header;
-                self.after_large = false;
-            }
+            PayloadPlan::Close | PayloadPlan::Keep(0) => {}
+            PayloadPlan::Keep(bytes) if bytes < LARGE_PAYLOAD => self.after_large = false,
             PayloadPlan::Keep(bytes) => {
-                self.start += header;
                 let mut payload = self.pool.get(bytes as usize);
                 let have = there.min(bytes as usize);
                 payload[..have].copy_from_slice(&self.buffer[self.start..self.start + have]);
@@ -406,7 +400,6 @@ impl Input {
                 self.after_large = true;
             }
             PayloadPlan::Swallow(bytes) => {
-                self.start += header;
                 let have = usize::try_from(bytes).map_or(there, |bytes| bytes.min(there));
                 self.start += have;
                 self.taking = match bytes - have as u64 {

@@ -528,8 +528,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             Ok(()) => reply::done(output, style, echo),
             // Who connects again sends it again.
             Err(_) if self.draining => {}
-            Err(error) => match Errno::of(error) {
-                Some(errno) => self.refuse(echo, Refusal { errno, reason: reason(error) }),
+            Err(error) => match refusal_of(error) {
+                Some(refusal) => self.refuse(echo, refusal),
                 None => self.moved_away = true,
             },
         }
@@ -578,13 +578,15 @@ fn charge(command: &Command) -> u64 {
     }
 }
 
-fn reason(error: ExportError) -> &'static str {
-    match error {
-        ExportError::Invalid => "invalid request",
-        ExportError::NoSpace => "no space left",
-        ExportError::ReadOnly => "the export is read-only",
-        ExportError::Io | ExportError::Unavailable => "input/output error",
-        ExportError::Taken => "another client is writing to the volume",
-        ExportError::Moved => "the volume has moved",
-    }
+/// What a client is told of an error; `None`: nothing, its connection ends.
+fn refusal_of(error: ExportError) -> Option<Refusal> {
+    let (errno, reason) = match error {
+        ExportError::Invalid => (Errno::Inval, "invalid request"),
+        ExportError::NoSpace => (Errno::NoSpc, "no space left"),
+        ExportError::ReadOnly => (Errno::Perm, "the export is read-only"),
+        ExportError::Io | ExportError::Unavailable => (Errno::Io, "input/output error"),
+        ExportError::Taken => (Errno::Perm, "another client is writing to the volume"),
+        ExportError::Moved => return None,
+    };
+    Some(Refusal { errno, reason })
 }

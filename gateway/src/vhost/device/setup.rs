@@ -61,7 +61,7 @@ impl Device {
         let Incoming { bytes, files } = &mut self.incoming;
         let header = bytes.first_chunk().map(Header::parse).transpose()?;
         let wanted = HEADER_BYTES + header.map_or(0, |header| header.payload_bytes);
-        if bytes.len() < wanted || header.is_none() {
+        let Some(header) = header.filter(|_| bytes.len() >= wanted) else {
             let have = bytes.len();
             bytes.resize(wanted, 0);
             // Exactly what is missing: the files of the next message come with its first byte.
@@ -74,8 +74,7 @@ impl Device {
                 Poll::Ready(Ok(0)) => Err(End::Left),
                 Poll::Ready(read) => Ok(read.map(|_| true)?),
             };
-        }
-        let Some(header) = header else { return Ok(false) };
+        };
         let Incoming { bytes, files } = std::mem::take(&mut self.incoming);
         let request = Request::parse(&header, &bytes[HEADER_BYTES..])?;
         tracing::trace!(?request, files = files.len(), "vhost-user request");
