@@ -504,9 +504,8 @@ impl Sessions {
     /// Waits until `done` holds; it is looked at whenever a connection leaves.
     async fn wait(&self, mut done: impl FnMut(&mut Table) -> bool) {
         loop {
-            let mut left = pin!(self.left.notified());
             // Listening before looking: a leave in between is not missed.
-            left.as_mut().enable();
+            let left = self.left.notified();
             if done(&mut self.table.lock()) {
                 return;
             }

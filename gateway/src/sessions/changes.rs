@@ -2,7 +2,6 @@
 
 use super::{Guard, LOOKS, Order, Standing};
 use crate::export::{Export, ExportError, Outcome, ready};
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -16,8 +15,7 @@ impl Guard {
     async fn claim(&self, export: &dyn Export) -> Result<(), ExportError> {
         let (env, patience) = (&self.sessions.env, self.sessions.limits.writer_leaves_within);
         loop {
-            let mut left = pin!(self.sessions.left.notified());
-            left.as_mut().enable();
+            let left = self.sessions.left.notified();
             if self.session.has_left() || self.session.order_now() > Order::Run {
                 return Err(ExportError::Moved);
             }

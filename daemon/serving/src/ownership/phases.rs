@@ -2,7 +2,6 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 use std::sync::Arc;
 use tokio::sync::Notify;
 use xsan_env::Mutex;
@@ -39,8 +38,7 @@ impl Phases {
 
     pub async fn enter(self: &Arc<Self>, volume: VolumeId, phase: Phase) -> Transition {
         loop {
-            let mut ended = pin!(self.ended.notified());
-            ended.as_mut().enable();
+            let ended = self.ended.notified();
             if let Some(transition) = self.try_enter(volume, phase) {
                 return transition;
             }
