@@ -12,12 +12,11 @@ use xsan_cluster::ClusterError;
 use xsan_cluster::cold_readers::Unshared;
 use xsan_cluster::maps::{Maps, stand_ins};
 use xsan_cluster::peers::Peers;
-use xsan_cluster::report::TierReport;
 use xsan_cluster::reserve;
 use xsan_env::{BufPool, Env, Mutex, Registry};
 use xsan_placement::DeviceState;
 use xsan_pool::{Loads, News, Pool, PoolConfig, WorkLimits};
-use xsan_types::{DeviceId, Incarnation, NodeId, PoolId};
+use xsan_types::{DeviceId, Incarnation, NodeId};
 
 /// How often a node is polled that does not announce its changes, or did not respond.
 const POLL_EVERY: Duration = Duration::from_secs(10);
@@ -140,11 +139,6 @@ impl Pools {
     /// Their cold tiers.
     pub fn tiers(&self) -> &Arc<ColdTiers> {
         &self.tiers
-    }
-
-    /// The state of each pool's bucket.
-    pub fn tier_reports(&self) -> BTreeMap<PoolId, TierReport> {
-        self.tiers.reports(&self.volumes.pools().all())
     }
 
     /// Has the devices polled soon, because one of this process, a link or the map has changed.

@@ -29,38 +29,29 @@ impl Network {
 
     /// The interface for an address, and whether its subnet needs a route through that interface.
     pub(super) fn place(&self, place: &ServiceAddress) -> Result<(Interface, bool), String> {
-        choose_interface(place, self.setting.as_deref(), &self.interfaces, &self.assigned)
-    }
-}
-
-fn choose_interface(
-    place: &ServiceAddress,
-    setting: Option<&str>,
-    interfaces: &[Interface],
-    assigned: &[Assigned],
-) -> Result<(Interface, bool), String> {
-    let address = place.address;
-    if assigned.iter().any(|found| found.address == address && !is_leased(found)) {
-        return Err(format!("{address} is already configured on this host; a service address must be unused"));
-    }
-    let is_near = |found: &&Assigned| !is_leased(found) && place.is_near(found.address);
-    let interface = match place.interface.as_deref().or(setting) {
-        Some(name) => {
-            let found = interfaces.iter().find(|interface| interface.name == name);
-            found.ok_or_else(|| format!("this host has no interface {name}"))?
+        let Self { interfaces, assigned, setting } = self;
+        let address = place.address;
+        if assigned.iter().any(|found| found.address == address && !is_leased(found)) {
+            return Err(format!("{address} is already configured on this host; a service address must be unused"));
         }
-        None => {
-            let near = assigned.iter().find(is_near).map(|near| near.interface);
-            let found = near.and_then(|near| interfaces.iter().find(|interface| interface.index == near));
-            found.ok_or_else(|| format!("no interface of this host is in the subnet of {place}"))?
+        let is_near = |found: &&Assigned| !is_leased(found) && place.is_near(found.address);
+        let interface = match place.interface.as_deref().or(setting.as_deref()) {
+            Some(name) => {
+                let found = interfaces.iter().find(|interface| interface.name == name);
+                found.ok_or_else(|| format!("this host has no interface {name}"))?
+            }
+            None => {
+                let near = assigned.iter().find(is_near).map(|near| near.interface);
+                let found = near.and_then(|near| interfaces.iter().find(|interface| interface.index == near));
+                found.ok_or_else(|| format!("no interface of this host is in the subnet of {place}"))?
+            }
+        };
+        if !interface.is_up {
+            return Err(format!("interface {} is down", interface.name));
         }
-    };
-    if !interface.is_up {
-        return Err(format!("interface {} is down", interface.name));
+        let is_routed = !assigned.iter().filter(is_near).any(|found| found.interface == interface.index);
+        Ok((interface.clone(), is_routed))
     }
-    let on_it = |found: &&Assigned| found.interface == interface.index;
-    let is_routed = !assigned.iter().filter(is_near).any(|found| on_it(&found));
-    Ok((interface.clone(), is_routed))
 }
 
 pub(super) fn refused(error: std::io::Error) -> String {
@@ -101,7 +92,8 @@ mod tests {
         let found = [assigned(1, "10.0.0.1", false), assigned(2, "10.0.1.1", false), assigned(1, "10.0.3.9", true)];
         let place: ServiceAddress = "10.0.1.50/24".parse().expect("good");
         let choose = |place: &ServiceAddress, setting: Option<&str>| {
-            choose_interface(place, setting, &interfaces, &found).map(|(interface, routed)| (interface.name, routed))
+            let (interfaces, assigned, setting) = (interfaces.to_vec(), found.to_vec(), setting.map(str::to_owned));
+            Network { interfaces, assigned, setting }.place(place).map(|(interface, routed)| (interface.name, routed))
         };
         assert_eq!(choose(&place, None), Ok(("eth1".into(), false)));
         // What is told comes first; nothing there leads to the subnet then.

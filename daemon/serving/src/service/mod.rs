@@ -170,7 +170,7 @@ impl Serving {
             report.add_volumes(self.volumes(), |id| clients(id).len());
             report.disconnected = self.attachments.all_disconnected();
             report.taking.extend(self.ownership.phases.volumes());
-            report.tiers = self.pools.tier_reports();
+            report.tiers = self.pools.tiers().reports(&self.volumes().pools().all());
             let kept_out = |volume| {
                 let blocked =
                     move |it: ClientInfo| Some(KeptOut { volume, client: it.peer.address, writer: it.kept_out_by? });

@@ -26,23 +26,9 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// What outlasts one run of the copy.
 pub(super) struct Progress {
-    state: Mutex<FetchState>,
+    pub state: Mutex<FetchState>,
     /// When a guest last read the source.
-    guest_at: Mutex<Moment>,
-}
-
-impl Progress {
-    pub fn new(left_bytes: u64, now: Moment) -> Self {
-        Self { state: Mutex::new(FetchState { left_bytes, ..FetchState::default() }), guest_at: Mutex::new(now) }
-    }
-
-    pub fn state(&self) -> FetchState {
-        self.state.lock().clone()
-    }
-
-    pub fn note_guest(&self, now: Moment) {
-        *self.guest_at.lock() = now;
-    }
+    pub guest_at: Mutex<Moment>,
 }
 
 /// What ends a pass, as a text for people.

@@ -54,10 +54,11 @@ pub(super) struct Fetch {
 impl Fetch {
     pub fn connect(sources: Weak<Sources>, attached: &Arc<Attached>) -> Arc<Self> {
         let bounds = attached.volume.unfetched_bounds();
+        let state = FetchState { left_bytes: (bounds.end - bounds.start) * BLOCK_BYTES, ..FetchState::default() };
         let this = Arc::new(Self {
             sources,
             attached: Arc::downgrade(attached),
-            progress: Arc::new(copy::Progress::new((bounds.end - bounds.start) * BLOCK_BYTES, attached.env.now())),
+            progress: Arc::new(copy::Progress { state: Mutex::new(state), guest_at: Mutex::new(attached.env.now()) }),
             task: Mutex::default(),
             is_paused: Mutex::default(),
             storing: Arc::new(Semaphore::new(STORING_BLOCKS_MAX)),
@@ -86,7 +87,7 @@ impl Fetch {
         let attached = self.attached.upgrade().ok_or(VolumeError::Closed)?;
         let (env, began) = (&attached.env, attached.env.now());
         let data = loop {
-            self.progress.note_guest(env.now());
+            *self.progress.guest_at.lock() = env.now();
             // An admin may move the source or give it up meanwhile.
             let error = match async { self.link(&attached)?.read(blocks.clone()).await }.await {
                 Ok(bytes) => break Buf::copied(&bytes),
@@ -115,7 +116,8 @@ impl Fetch {
     /// Lets the copy run for a while, or pauses it.
     pub fn proceed(self: &Arc<Self>, attached: &Arc<Attached>, is_paused: bool) -> FetchState {
         *self.is_paused.lock() = is_paused;
-        let (mut state, mut task) = (self.progress.state(), self.task.lock());
+        let mut state = self.progress.state.lock().clone();
+        let mut task = self.task.lock();
         let link = match self.link(attached) {
             Ok(link) => link,
             Err(error) => return FetchState { obstacle: Some(error.error.message), ..state },
