@@ -5,7 +5,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
 use xsan_api::client::Client;
-use xsan_api::option_table::{Definition, ENCRYPT, Kind, SHARED, Scope, TABLE};
+use xsan_api::option_table::{self, Definition, ENCRYPT, Kind, SHARED, Scope, TABLE};
 use xsan_api::{NO_TERM, OptionInfo, SetOptions, parse_option};
 
 /// The group of a command's flags of which at least one is required.
@@ -30,6 +30,19 @@ fn negation(option: &Definition) -> Option<(String, Value)> {
     matches!(option.kind, Kind::Flag | Kind::Bytes).then(|| (format!("no-{}", option.name), off))
 }
 
+fn negation_help(option: &Definition) -> String {
+    match option.tag {
+        option_table::QUOTA => "Remove the quota".into(),
+        option_table::COMPRESS => {
+            "Stop compressing new data. Existing data stays compressed until it is rewritten".into()
+        }
+        option_table::POOL_ENCRYPT => "Stop encrypting new volumes. Encrypted volumes stay encrypted".into(),
+        option_table::POLICY_ENCRYPT => "Stop encrypting further volumes. Encrypted volumes stay encrypted".into(),
+        option_table::REBUILD_RESERVE => "Let guests use all space, even if a rebuild would then not fit".into(),
+        _ => format!("Turn off --{}", option.name),
+    }
+}
+
 fn flag(option: &'static Definition) -> Arg {
     let arg = Arg::new(option.name).long(option.name).group(CHANGE).help(option.description);
     let value_name = match option.kind {
@@ -45,7 +58,9 @@ fn flag(option: &'static Definition) -> Arg {
         Kind::Pool => "NAME",
         Kind::Percent { .. } => "PERCENT",
     };
-    let help = format!("{} Values: {}", option.description, option.syntax());
+    // `none` resets any percentage, but `syntax` names it only if there is no default.
+    let none = if matches!(option.kind, Kind::Percent { .. }) && option.default.is_some() { ", or none" } else { "" };
+    let help = format!("{} Values: {}{none}", option.description, option.syntax());
     arg.value_name(value_name).help(help).value_parser(move |text: &str| parse_option(option, text))
 }
 
@@ -53,7 +68,7 @@ impl<const SCOPE: u8> Args for Settings<SCOPE> {
     fn augment_args(command: Command) -> Command {
         with_flags(SCOPE).fold(command, |command, option| {
             let negation = negation(option).map(|(name, _)| {
-                let (name, help) = (&*name.leak(), format!("Turn off --{}", option.name));
+                let (name, help) = (&*name.leak(), negation_help(option));
                 Arg::new(name)
                     .long(name)
                     .help(help)
