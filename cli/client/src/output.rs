@@ -121,10 +121,28 @@ pub const fn number<T>(heading: &'static str, cell: fn(&T) -> String) -> Column<
 
 /// Prints a table with one row for each item.
 pub fn rows<T>(items: &[T], columns: &[Column<T>]) {
+    line!("{}", table_of(items, columns));
+}
+
+/// [`rows`] without the columns that are `omitted`, whose cells are wrapped to fit `xsan status`.
+pub(crate) fn narrow_rows<T>(items: &[T], columns: &[Column<T>], omitted: &[&str]) {
+    let mut table = table_of(items, columns);
+    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(crate::STATUS_COLUMNS as u16);
+    for (printed, column) in table.column_iter_mut().zip(columns) {
+        if omitted.contains(&column.heading) {
+            printed.set_constraint(ColumnConstraint::Hidden);
+        } else if column.is_number {
+            printed.set_constraint(ColumnConstraint::ContentWidth);
+        }
+    }
+    line!("{table}");
+}
+
+fn table_of<T>(items: &[T], columns: &[Column<T>]) -> Table {
     let header = Vec::from_iter(columns.iter().map(|column| column.heading));
     let numbers = Vec::from_iter((0..columns.len()).filter(|at| columns[*at].is_number));
     let row = |item| columns.iter().map(|column| (column.cell)(item)).collect();
-    table(&header, &numbers, items.iter().map(row).collect());
+    new_table(&header, &numbers, items.iter().map(row).collect())
 }
 
 /// A cell that may have no value.
@@ -152,26 +170,10 @@ pub fn table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) {
     line!("{}", new_table(header, numbers, rows));
 }
 
-/// A [`table`] without the columns that are `omitted`, whose cells are wrapped to fit `xsan status`.
-pub(crate) fn narrow_table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>, omitted: &[&str]) {
-    let mut table = new_table(header, numbers, rows);
-    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(crate::STATUS_COLUMNS as u16);
-    for (number, (column, name)) in table.column_iter_mut().zip(header).enumerate() {
-        if omitted.contains(name) {
-            column.set_constraint(ColumnConstraint::Hidden);
-        } else if numbers.contains(&number) {
-            column.set_constraint(ColumnConstraint::ContentWidth);
-        }
-    }
-    line!("{table}");
-}
-
 fn new_table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY.row_separator(LineStyle::none())).set_header(header.to_vec());
-    for row in rows {
-        table.add_row(row);
-    }
+    table.add_rows(rows);
     for &column in numbers {
         if let Some(column) = table.column_mut(column) {
             column.set_cell_alignment(CellAlignment::Right);

@@ -85,7 +85,7 @@ pub(super) async fn find(client: &Client, selector: &[String], output: Output) -
         number("id", |it| it.id.to_string()),
         number("size", |it| format_bytes(it.size)),
         text("pool", |it| it.pool.clone()),
-        text("labels", |it| Vec::from_iter(it.labels.pairs()).join(",")),
+        text("labels", |it| output::label_list(&it.labels)),
         text("description", |it| it.labels.description.clone()),
     ];
     output::list(output, &client.list_volumes().query(&query).await?, "no volumes", COLUMNS);

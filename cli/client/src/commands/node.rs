@@ -123,7 +123,7 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
     match command {
         NodeCommand::List => {
             let nodes = client.status().await?.nodes;
-            output::show(output, &nodes, || output::nodes(&nodes));
+            output::show(output, &nodes, || output::rows(&nodes, output::NODES));
         }
         NodeCommand::Show { name } => {
             let status = client.status().await?;

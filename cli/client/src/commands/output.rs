@@ -48,17 +48,17 @@ pub(super) fn status(status: &ClusterStatus) {
     line!("cluster {}  {}", &status.cluster[..8.min(status.cluster.len())], headline(status));
     summary::print(status);
     line!();
-    let (header, numbers, rows) = node_table(&status.nodes);
-    narrow_table(&header, &numbers, rows, &["shards", "journals"]);
-    status.classes.iter().filter(|all| all.len() > 1).for_each(|all| classes(all));
-    pools(&status.pools);
+    narrow_rows(&status.nodes, NODES, &["shards", "journals"]);
+    if let Some(classes) = status.classes.as_deref().filter(|all| all.len() > 1) {
+        narrow_rows(classes, CLASSES, &[]);
+    }
+    narrow_rows(&status.pools, POOLS, &[]);
     if status.pools.is_empty() {
         line!("no pools; create one with `xsan pool create --ec 2+1` (needs three hosts, tolerates one failure)");
     } else if status.volumes.is_empty() {
         line!("no volumes; create one with `xsan volume create vm1 --size 100GiB`");
     } else {
-        let (header, numbers, rows) = volume_table(&status.volumes);
-        narrow_table(&header, &numbers, rows, &["stored", "address", "encrypted", "labels"]);
+        narrow_rows(&status.volumes, VOLUMES, &["stored", "address", "encrypted", "labels"]);
     }
     for progress in &status.moves {
         line!("{}", summary::wrap("", &moving(progress)));
@@ -71,14 +71,13 @@ pub(super) fn status(status: &ClusterStatus) {
     }
 }
 
-fn classes(classes: &[xsan_api::ClassStatus]) {
-    let row = |class: &xsan_api::ClassStatus| {
-        let pools = if class.pools.is_empty() { "-".to_owned() } else { class.pools.join(", ") };
-        let used = format!("{} of {}", known(class.used), format_bytes(class.capacity));
-        vec![class.name.clone(), class.devices.to_string(), class.nodes.to_string(), used, pools]
-    };
-    narrow_table(&["class", "disks", "nodes", "used", "pools"], &[1, 2, 3], classes.iter().map(row).collect(), &[]);
-}
+const CLASSES: &[Column<xsan_api::ClassStatus>] = &[
+    text("class", |it| it.name.clone()),
+    number("disks", |it| it.devices.to_string()),
+    number("nodes", |it| it.nodes.to_string()),
+    number("used", |it| format!("{} of {}", known(it.used), format_bytes(it.capacity))),
+    text("pools", |it| joined(&it.pools)),
+];
 
 /// One line about the progress of a move.
 pub(super) fn moving(progress: &MoveStatus) -> String {
@@ -99,36 +98,27 @@ pub(super) fn moving(progress: &MoveStatus) -> String {
     format!("pool {}: {amount} off device {device} of {}: {rest}{priority}", progress.pool, progress.node)
 }
 
-/// The header of a table, its columns of numbers, and its rows.
-type Cells = (Vec<&'static str>, Vec<usize>, Vec<Vec<String>>);
+pub(super) const NODES: &[Column<NodeStatus>] = &[
+    text("node", |it| it.name.clone()),
+    text("state", node_state),
+    number("used", |it| match it.state == "up" && it.answers {
+        true => format!("{} of {}", format_bytes(it.used), format_bytes(it.capacity)),
+        false => "-".to_owned(),
+    }),
+    number("shards", |it| or_dash(it.answers.then_some(it.shards))),
+    number("journals", |it| or_dash(it.answers.then_some(it.members))),
+    number("memory budget", |it| or_dash(it.memory.as_ref().map(memory_use))),
+    text("metadata", |it| format!("{}{}", or_dash(it.metadata), if it.witness { " (witness)" } else { "" })),
+    text("version", |it| version(it).to_owned()),
+];
 
-pub(super) fn nodes(nodes: &[NodeStatus]) {
-    let (header, numbers, rows) = node_table(nodes);
-    table(&header, &numbers, rows);
-}
-
-fn node_table(nodes: &[NodeStatus]) -> Cells {
-    let row = |node: &NodeStatus| {
-        let used = if node.state == "up" && node.answers {
-            format!("{} of {}", format_bytes(node.used), format_bytes(node.capacity))
-        } else {
-            "-".to_owned()
-        };
-        let state = match (node.failed, node.answers || node.state == "down") {
-            (true, _) => format!("{} (disk failed)", node.state),
-            (false, true) => node.state.clone(),
-            (false, false) => format!("{} (not responding)", node.state),
-        };
-        let metadata = node.metadata.map_or_else(|| "-".to_owned(), |role| role.to_string());
-        let [shards, journals] =
-            [node.shards, node.members].map(|count| if node.answers { count.to_string() } else { "-".to_owned() });
-        let memory = node.memory.as_ref().map_or_else(|| "-".to_owned(), memory_use);
-        let state = with_condition(state, node.condition.as_ref());
-        let metadata = if node.witness { format!("{metadata} (witness)") } else { metadata };
-        vec![node.name.clone(), state, used, shards, journals, memory, metadata, version(node).to_owned()]
+fn node_state(node: &NodeStatus) -> String {
+    let state = match (node.failed, node.answers || node.state == "down") {
+        (true, _) => format!("{} (disk failed)", node.state),
+        (false, true) => node.state.clone(),
+        (false, false) => format!("{} (not responding)", node.state),
     };
-    let header = ["node", "state", "used", "shards", "journals", "memory budget", "metadata", "version"];
-    (header.into(), vec![2, 3, 4, 5], nodes.iter().map(row).collect())
+    with_condition(state, node.condition.as_ref())
 }
 
 fn memory_use(memory: &xsan_api::MemoryStatus) -> String {
@@ -278,23 +268,21 @@ fn committed(pool: &PoolStatus) -> String {
     pool.room.committed_percent.map_or_else(|| "unknown".to_owned(), |percent| format!("{percent} %"))
 }
 
-/// The short table of `xsan status`.
-pub(super) fn pools(pools: &[PoolStatus]) {
-    let row = |pool: &PoolStatus| {
-        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(pool));
-        vec![
-            name,
-            scheme,
-            survives(pool),
-            state,
-            if pool.index_of.is_some() { "-".to_owned() } else { pool.volumes.to_string() },
-            known(pool.room.free_bytes),
-            rebuildable_free(pool),
-        ]
-    };
-    let header = ["pool", "scheme", "survives", "state", "volumes", "free", "safe free"];
-    narrow_table(&header, &[4, 5, 6], pools.iter().map(row).collect(), &[]);
+/// The volumes of an index pool and their data are counted in the row of its data pool.
+fn unless_index(pool: &PoolStatus, cell: impl ToString) -> String {
+    or_dash(pool.index_of.is_none().then_some(cell))
 }
+
+/// The short table of `xsan status`.
+const POOLS: &[Column<PoolStatus>] = &[
+    text("pool", |it| it.name.clone()),
+    text("scheme", |it| it.scheme.to_string()),
+    text("survives", survives),
+    text("state", pool_state),
+    number("volumes", |it| unless_index(it, it.volumes)),
+    number("free", |it| known(it.room.free_bytes)),
+    number("safe free", rebuildable_free),
+];
 
 /// What can still be written while a loss can be rebuilt.
 fn rebuildable_free(pool: &PoolStatus) -> String {
@@ -303,42 +291,25 @@ fn rebuildable_free(pool: &PoolStatus) -> String {
 
 /// The long table, with all figures of space usage.
 pub(super) fn pool_list(pools: &[PoolStatus]) {
-    let row = |pool: &PoolStatus| {
-        let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(pool));
-        let scheme = if pool.class.is_some() || pool.index_of.is_some() {
-            format!("{scheme} on {}", pool.classes_in_text())
-        } else {
-            scheme
-        };
-        let mut row = vec![name, scheme, survives(pool), state, pool.volumes.to_string(), committed(pool)];
-        let room = &pool.room;
-        row.extend(
-            [room.raw_bytes, room.usable_bytes, room.live_bytes, room.saved_bytes, room.garbage_bytes, room.free_bytes]
-                .map(known),
-        );
-        row.push(rebuildable_free(pool));
-        if pool.index_of.is_some() {
-            // The volumes and their data are counted in the row of its data pool.
-            [4, 5, 8, 9, 10].into_iter().for_each(|column| row[column] = "-".to_owned());
-        }
-        row
-    };
-    let header = [
-        "pool",
-        "scheme",
-        "survives",
-        "state",
-        "volumes",
-        "committed",
-        "raw",
-        "usable",
-        "live",
-        "saved",
-        "garbage",
-        "free",
-        "safe free",
+    const COLUMNS: &[Column<PoolStatus>] = &[
+        text("pool", |it| it.name.clone()),
+        text("scheme", |it| match it.class.is_some() || it.index_of.is_some() {
+            true => format!("{} on {}", it.scheme, it.classes_in_text()),
+            false => it.scheme.to_string(),
+        }),
+        text("survives", survives),
+        text("state", pool_state),
+        number("volumes", |it| unless_index(it, it.volumes)),
+        number("committed", |it| unless_index(it, committed(it))),
+        number("raw", |it| known(it.room.raw_bytes)),
+        number("usable", |it| known(it.room.usable_bytes)),
+        number("live", |it| unless_index(it, known(it.room.live_bytes))),
+        number("saved", |it| unless_index(it, known(it.room.saved_bytes))),
+        number("garbage", |it| unless_index(it, known(it.room.garbage_bytes))),
+        number("free", |it| known(it.room.free_bytes)),
+        number("safe free", rebuildable_free),
     ];
-    table(&header, &[4, 5, 6, 7, 8, 9, 10, 11, 12], pools.iter().map(row).collect());
+    rows(pools, COLUMNS);
     pools.iter().filter_map(unusable_capacity).for_each(|note| line!("{note}"));
 }
 
@@ -465,61 +436,48 @@ fn volume_state(volume: &VolumeInfo) -> String {
     with_condition(text + &single.unwrap_or_default(), volume.condition.as_ref())
 }
 
-/// Adds a column of labels, if any row has one.
-fn with_labels<'a>((mut header, numbers, mut rows): Cells, labels: impl Iterator<Item = &'a Labels>) -> Cells {
-    let texts: Vec<String> = labels.map(|labels| Vec::from_iter(labels.pairs()).join(",")).collect();
-    if texts.iter().any(|text| !text.is_empty()) {
-        header.push("labels");
-        rows.iter_mut().zip(texts).for_each(|(row, text)| row.push(text));
-    }
-    (header, numbers, rows)
+pub(super) fn label_list(labels: &Labels) -> String {
+    Vec::from_iter(labels.pairs()).join(",")
+}
+
+/// Prints a table whose last column has the labels. That column is omitted if no item has any.
+fn labelled_rows<T>(items: &[T], columns: &[Column<T>], labels: fn(&T) -> &Labels) {
+    let has_labels = items.iter().any(|item| !labels(item).labels.is_empty());
+    rows(items, if has_labels { columns } else { &columns[..columns.len() - 1] });
 }
 
 pub(super) fn volumes(volumes: &[VolumeInfo]) {
-    let (header, numbers, rows) = volume_table(volumes);
-    table(&header, &numbers, rows);
+    labelled_rows(volumes, VOLUMES, |it| &it.labels);
 }
 
-fn volume_table(volumes: &[VolumeInfo]) -> Cells {
-    let row = |volume: &VolumeInfo| {
-        vec![
-            volume.name.clone(),
-            format_bytes(volume.size),
-            known(volume.live_bytes),
-            known(volume.stored_bytes),
-            volume.pool.clone(),
-            volume_state(volume),
-            volume.node.clone().unwrap_or_else(|| "-".to_owned()),
-            match volume.disconnected_clients.len() {
-                0 => volume.clients.to_string(),
-                count => format!("{} + {count} disconnected", volume.clients),
-            },
-            volume.address.as_ref().map_or_else(|| "-".to_owned(), |info| info.address.clone()),
-            volume.encryption.in_column().to_owned(),
-        ]
-    };
-    let header = ["volume", "size", "live", "stored", "pool", "state", "served by", "clients", "address", "encrypted"];
-    with_labels(
-        (header.into(), vec![1, 2, 3, 7], volumes.iter().map(row).collect()),
-        volumes.iter().map(|it| &it.labels),
-    )
-}
+const VOLUMES: &[Column<VolumeInfo>] = &[
+    text("volume", |it| it.name.clone()),
+    number("size", |it| format_bytes(it.size)),
+    number("live", |it| known(it.live_bytes)),
+    number("stored", |it| known(it.stored_bytes)),
+    text("pool", |it| it.pool.clone()),
+    text("state", volume_state),
+    text("served by", |it| or_dash(it.node.as_ref())),
+    number("clients", |it| match it.disconnected_clients.len() {
+        0 => it.clients.to_string(),
+        count => format!("{} + {count} disconnected", it.clients),
+    }),
+    text("address", |it| or_dash(it.address.as_ref().map(|info| &info.address))),
+    text("encrypted", |it| it.encryption.in_column().to_owned()),
+    text("labels", |it| label_list(&it.labels)),
+];
 
 pub(super) fn snapshots(snapshots: &[SnapshotInfo]) {
-    let row = |snapshot: &SnapshotInfo| {
-        vec![
-            format!("{}@{}", snapshot.volume, snapshot.name),
-            time_of(snapshot.created_millis),
-            format_bytes(snapshot.size),
-            known(snapshot.frees_bytes),
-            snapshot.locked_until_millis.map_or_else(|| "-".to_owned(), time_of),
-            if snapshot.clones.is_empty() { "-".to_owned() } else { snapshot.clones.join(", ") },
-        ]
-    };
-    let header = ["snapshot", "created", "size", "reclaimable", "locked until", "clones"];
-    let cells = (header.into(), vec![2, 3], snapshots.iter().map(row).collect());
-    let (header, numbers, rows) = with_labels(cells, snapshots.iter().map(|it| &it.labels));
-    table(&header, &numbers, rows);
+    const COLUMNS: &[Column<SnapshotInfo>] = &[
+        text("snapshot", |it| format!("{}@{}", it.volume, it.name)),
+        text("created", |it| time_of(it.created_millis)),
+        number("size", |it| format_bytes(it.size)),
+        number("reclaimable", |it| known(it.frees_bytes)),
+        text("locked until", |it| or_dash(it.locked_until_millis.map(time_of))),
+        text("clones", |it| joined(&it.clones)),
+        text("labels", |it| label_list(&it.labels)),
+    ];
+    labelled_rows(snapshots, COLUMNS, |it| &it.labels);
 }
 
 pub(super) fn volume(volume: &VolumeInfo) {
