@@ -36,6 +36,12 @@ fn disk(text: &str) -> Result<Disk, String> {
     text.parse().map_err(|error: xsan_api::ApiError| error.message)
 }
 
+#[derive(Debug, Args)]
+struct DiskName {
+    #[arg(value_parser = disk)]
+    disk: Disk,
+}
+
 /// A disk, or one of its snapshots.
 #[derive(Debug, Args)]
 struct Target {
@@ -80,10 +86,7 @@ enum Operation {
     /// List the disks.
     List,
     /// Show a disk.
-    Show {
-        #[arg(value_parser = disk)]
-        disk: Disk,
-    },
+    Show(DiskName),
     /// Create a disk.
     Create {
         #[command(flatten)]
@@ -99,10 +102,7 @@ enum Operation {
         guest: u32,
     },
     /// Delete a disk with its snapshots.
-    Delete {
-        #[arg(value_parser = disk)]
-        disk: Disk,
-    },
+    Delete(DiskName),
     /// Give a disk to another guest.
     Rename {
         #[arg(value_parser = disk)]
@@ -111,10 +111,7 @@ enum Operation {
         new: NewDisk,
     },
     /// Turn a disk into a template.
-    Template {
-        #[arg(value_parser = disk)]
-        disk: Disk,
-    },
+    Template(DiskName),
     /// Grow a disk.
     Resize {
         #[arg(value_parser = disk)]
@@ -160,14 +157,14 @@ pub async fn run(client: Client, args: ProxmoxArgs) -> Result<(), Failure> {
         Operation::Add { owner } => done(storage.add(owner).await?),
         Operation::Status { remote_guests } => json!(storage.status(&remote_guests).await?),
         Operation::List => json!(storage.list().await?),
-        Operation::Show { disk } => json!(storage.image(&disk).await?),
+        Operation::Show(DiskName { disk }) => json!(storage.image(&disk).await?),
         Operation::Create { new, bytes } => named(storage.create(new.guest, new.name, bytes).await?),
         Operation::Clone { source, guest } => {
             named(storage.clone_disk(&source.disk, source.snapshot.as_deref(), guest).await?)
         }
-        Operation::Delete { disk } => done(storage.delete(&disk).await?),
+        Operation::Delete(DiskName { disk }) => done(storage.delete(&disk).await?),
         Operation::Rename { disk, new } => named(storage.rename(&disk, new.guest, new.name).await?),
-        Operation::Template { disk } => named(storage.make_template(&disk).await?),
+        Operation::Template(DiskName { disk }) => named(storage.make_template(&disk).await?),
         Operation::Resize { disk, bytes, monitor } => done(storage.resize(&disk, bytes, monitor.as_deref()).await?),
         Operation::Snapshot(it) => done(storage.snapshot(&it.disk, &it.snapshot).await?),
         Operation::Rollback(it) => done(storage.roll_back(&it.disk, &it.snapshot).await?),

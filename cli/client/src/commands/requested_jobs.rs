@@ -3,7 +3,7 @@
 use crate::arguments::{name, name_or_snapshot};
 use crate::output::{Column, text};
 use crate::{Failure, Output, output, refused};
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{CreateBackup, JobInfo, JobKind, JobState, RestoreBackup, WaitQuery, command};
@@ -54,23 +54,18 @@ pub enum RequestedCommand {
     /// List the running jobs, those of the last week, and each backup schedule's last success and current failure.
     History,
     /// Wait for the end of a job. Fails unless the job succeeds.
-    Wait {
-        /// ID of the job.
-        #[arg(value_parser = name)]
-        id: String,
-    },
+    Wait(JobId),
     /// Cancel a job.
-    Cancel {
-        /// ID of the job.
-        #[arg(value_parser = name)]
-        id: String,
-    },
+    Cancel(JobId),
     /// Stop reporting a failed job as a health problem.
-    Dismiss {
-        /// ID of the job.
-        #[arg(value_parser = name)]
-        id: String,
-    },
+    Dismiss(JobId),
+}
+
+#[derive(Debug, Args)]
+pub struct JobId {
+    /// ID of the job.
+    #[arg(value_parser = name)]
+    id: String,
 }
 
 const COLUMNS: &[Column<JobInfo>] = &[
@@ -93,9 +88,9 @@ pub(super) async fn run(client: &Client, command: RequestedCommand, output: Outp
             let request = RestoreBackup { name, pool, policy, encrypt, instant, ..RestoreBackup::default() };
             (client.restore_backup(&from, &backup, &request).await?, no_wait)
         }
-        RequestedCommand::Wait { id } => (client.show_job(&id).await?, false),
-        RequestedCommand::Cancel { id } => (client.cancel_job(&id).await?, true),
-        RequestedCommand::Dismiss { id } => {
+        RequestedCommand::Wait(JobId { id }) => (client.show_job(&id).await?, false),
+        RequestedCommand::Cancel(JobId { id }) => (client.cancel_job(&id).await?, true),
+        RequestedCommand::Dismiss(JobId { id }) => {
             let job = client.dismiss_job(&id).await?;
             output::done(output, &job, &format!("job {id} is no longer reported as a problem"));
             return Ok(());

@@ -53,20 +53,12 @@ The volume is not served to guests until the import has finished.")]
     Label(LabelArgs),
     /// Show the settings, state and space usage of a volume.
     #[command(visible_alias = "show")]
-    Stat {
-        /// Volume name.
-        #[arg(value_parser = name)]
-        name: String,
-    },
+    Stat(VolumeName),
     /// Move or give up the source of a volume that is still being restored or imported with `--instant`.
     #[command(subcommand)]
     Source(super::sources::SourceCommand),
     /// Serve a volume whose import, restore or salvage did not finish. Some of its data is missing.
-    Accept {
-        /// Volume name.
-        #[arg(value_parser = name)]
-        name: String,
-    },
+    Accept(VolumeName),
     /// Clear the suspect mark of a volume after you have checked or restored its data.
     ClearSuspect {
         /// Clear the mark even if a cluster recovery has kept newer data of the volume on the disks. That data is
@@ -292,11 +284,14 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         labels: NewLabels,
     },
     /// Make a clone independent of its parent by copying the data that they share.
-    Flatten {
-        /// Volume name.
-        #[arg(value_parser = name)]
-        name: String,
-    },
+    Flatten(VolumeName),
+}
+
+#[derive(Debug, Args)]
+pub struct VolumeName {
+    /// Volume name.
+    #[arg(value_parser = name)]
+    name: String,
 }
 
 #[derive(Debug, Args)]
@@ -374,7 +369,7 @@ pub struct SetArgs {
 pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Result<(), Failure> {
     match command {
         VolumeCommand::Create(args) => create(client, *args, output).await?,
-        VolumeCommand::Accept { name } => image::accept(client, &name, output).await?,
+        VolumeCommand::Accept(VolumeName { name }) => image::accept(client, &name, output).await?,
         VolumeCommand::Source(command) => super::sources::run(client, command, output).await?,
         VolumeCommand::Import(args) => image::import(client, args, output).await?,
         VolumeCommand::Export(args) => image::export(client, args, output).await?,
@@ -385,7 +380,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             volumes.retain(|volume| filter.matches(&volume.labels));
             output::show(output, &volumes, || output::volumes(&volumes));
         }
-        VolumeCommand::Stat { name } => {
+        VolumeCommand::Stat(VolumeName { name }) => {
             let volume = client.volume(&name).await?;
             output::show(output, &volume, || {
                 output::volume(&volume);
@@ -470,7 +465,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             let clone = client.clone_snapshot(&which.volume, &which.snapshot, &request).await?;
             output::done(output, &clone, &format!("volume {} created as a clone of {which}", request.name));
         }
-        VolumeCommand::Flatten { name } => {
+        VolumeCommand::Flatten(VolumeName { name }) => {
             let done = client.flatten_volume(&name).await?;
             let left = client.volume(&name).await.ok().and_then(|volume| volume.borrowed_bytes);
             let left = left.map_or_default(|left| format!(" ({} to copy)", format_bytes(left)));
