@@ -5,7 +5,7 @@ use xsan_api::client::Client;
 use xsan_api::node_dir::{IDENTITY_FILE, is_recovery_interrupted};
 use xsan_env::os::OsRuntime;
 
-pub use xsan_api::node_dir::{DIR, how_to_reach};
+pub use xsan_api::node_dir::DIR;
 
 /// A client of the daemon in `dir`.
 pub fn client(dir: &Path) -> Client {

@@ -5,7 +5,6 @@ use super::{Failure, Output, output, unreadable};
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
 use raft_meta::raft::inspect::{inspect_group_log, inspect_group_snapshot};
 use serde::Serialize;
-use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
@@ -20,12 +19,16 @@ struct MetaReport<L, S> {
 }
 
 pub(super) fn meta(dir: &Path, output: Output) -> Result<(), Failure> {
-    let is_shown = show(
-        output,
-        read(dir, RAFT_LOG_FILE, inspect_group_log)?,
-        read(dir, RAFT_SNAPSHOT_FILE, inspect_group_snapshot)?,
-    );
-    is_shown.ok_or_else(|| unreadable(&dir.join(RAFT_LOG_FILE), &io::ErrorKind::NotFound.into()))
+    let log = read(dir, RAFT_LOG_FILE, inspect_group_log)?;
+    let report = MetaReport { log, snapshot: read(dir, RAFT_SNAPSHOT_FILE, inspect_group_snapshot)? };
+    if report.log.is_none() && report.snapshot.is_none() {
+        return Err(unreadable(&dir.join(RAFT_LOG_FILE), &io::ErrorKind::NotFound.into()));
+    }
+    output::show(output, &report, || {
+        report.snapshot.iter().for_each(|snapshot| line!("{snapshot}"));
+        report.log.iter().for_each(|log| line!("{log}"));
+    });
+    Ok(())
 }
 
 fn read<T>(dir: &Path, name: &str, inspect: fn(&[u8]) -> T) -> Result<Option<T>, Failure> {
@@ -35,16 +38,4 @@ fn read<T>(dir: &Path, name: &str, inspect: fn(&[u8]) -> T) -> Result<Option<T>,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(unreadable(&path, &error)),
     }
-}
-
-/// Returns `false` if neither file exists.
-fn show(output: Output, log: Option<impl Display + Serialize>, snapshot: Option<impl Display + Serialize>) -> bool {
-    let (exists, report) = (log.is_some() || snapshot.is_some(), MetaReport { log, snapshot });
-    if exists {
-        output::show(output, &report, || {
-            report.snapshot.iter().for_each(|snapshot| line!("{snapshot}"));
-            report.log.iter().for_each(|log| line!("{log}"));
-        });
-    }
-    exists
 }

@@ -38,7 +38,7 @@ fn replication(cx: &Context) -> Markup {
             th scope="row" { (one.name) }
             td.nowrap { (one.role_in_text()) }
             td.nowrap { (one.peer_in_text()) }
-            td { (names(&one.volumes.iter().map(String::as_str).collect::<Vec<_>>())) }
+            td { (names(&one.volumes)) }
             td.nowrap { (one.age_in_text()) }
             td.nowrap { (one.held_bytes.map_or_else(|| "-".to_owned(), xsan_types::format_bytes)) }
             td { @if one.error.is_some() { (badge((Tone::Warning, "Stopped"))) " " } (one.state_in_text()) }
@@ -73,7 +73,7 @@ fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
         @for one in &cx.status.backup_schedules { tr data-key=(one.name) {
             @let subject = &[("id", one.name.as_str())];
             th scope="row" { (one.name) }
-            td { @if one.all_guests { (guests(one)) } @else { (names(&one.volumes.iter().map(String::as_str).collect::<Vec<_>>())) } }
+            td { @if one.all_guests { (guests(one)) } @else { (names(&one.volumes)) } }
             td { @match repositories.iter().find(|it| it.place.as_ref() == Some(&one.place)) {
                 Some(repository) => a href=(route!("/backups/{}", repository.name)) { (repository.name) },
                 None => {
