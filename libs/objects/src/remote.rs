@@ -34,11 +34,8 @@ pub struct Remote {
     retries: u32,
     /// Whether anybody has answered. Until then the address is wrong, and waiting does not help.
     has_answered: AtomicBool,
-    s3: Option<S3>,
-}
-
-struct S3 {
-    client: Client,
+    /// `None` if the store is not a bucket.
+    client: Option<Client>,
     /// The same bucket without checksum headers and bulk deletion, which some servers reject.
     basic: Arc<dyn ObjectStore>,
     rejects_checksums: AtomicBool,
@@ -46,30 +43,30 @@ struct S3 {
 }
 
 impl Remote {
-    /// On `store`; what fails though it need not is tried `retries` times more.
+    /// On `store`, which must list in order; what fails though it need not is tried `retries` times more.
     pub fn new(store: Arc<dyn ObjectStore>, env: Env, retries: u32) -> Self {
-        Self { store, env, retries, has_answered: AtomicBool::new(false), s3: None }
+        let (has_answered, rejects_checksums, rejects_bulk_delete) = Default::default();
+        let basic = Arc::clone(&store);
+        Self { store, env, retries, has_answered, client: None, basic, rejects_checksums, rejects_bulk_delete }
     }
 
     pub(crate) fn on_s3(self, client: Client, basic: Arc<dyn ObjectStore>) -> Self {
-        let (rejects_checksums, rejects_bulk_delete) = Default::default();
-        Self { s3: Some(S3 { client, basic, rejects_checksums, rejects_bulk_delete }), ..self }
+        Self { client: Some(client), basic, ..self }
     }
 
     async fn write(&self, path: &Path, payload: &PutPayload, mode: PutMode) -> Result<(), Error> {
         let put = |store| ObjectStore::put_opts(store, path, payload.clone(), mode.clone().into());
-        let Some(s3) = &self.s3 else { return put(&*self.store).await.map(drop) };
-        if s3.rejects_checksums.load(Ordering::Relaxed) {
-            return put(&*s3.basic).await.map(drop);
+        if self.rejects_checksums.load(Ordering::Relaxed) {
+            return put(&*self.basic).await.map(drop);
         }
         match put(&*self.store).await {
             Err(error) if refusal(&error).is_some_and(Refusal::may_be_of_checksum_header) => {
-                match put(&*s3.basic).await {
+                match put(&*self.basic).await {
                     // The header was not the cause.
                     Err(second) if refusal(&second).is_some_and(|second| second.kind() == ErrorKind::Invalid) => {
                         Err(error)
                     }
-                    result => result.map(|_| s3.rejects_checksums.store(true, Ordering::Relaxed)),
+                    result => result.map(|_| self.rejects_checksums.store(true, Ordering::Relaxed)),
                 }
             }
             result => result.map(drop),
@@ -77,14 +74,13 @@ impl Remote {
     }
 
     async fn remove(&self, names: &[String]) -> Result<(), Error> {
-        let Some(s3) = &self.s3 else { return delete_from(&*self.store, names).await };
-        if !s3.rejects_bulk_delete.load(Ordering::Relaxed) {
+        if !self.rejects_bulk_delete.load(Ordering::Relaxed) {
             match delete_from(&*self.store, names).await {
                 Err(error) if refusal(&error).is_some_and(Refusal::may_be_of_bulk_delete) => {}
                 result => return result,
             }
         }
-        delete_from(&*s3.basic, names).await.map(|()| s3.rejects_bulk_delete.store(true, Ordering::Relaxed))
+        delete_from(&*self.basic, names).await.map(|()| self.rejects_bulk_delete.store(true, Ordering::Relaxed))
     }
 
     async fn collect(&self, mut objects: BoxStream<'_, Result<ObjectMeta, Error>>) -> Result<Vec<Listed>, Error> {
@@ -221,10 +217,6 @@ impl Objects for Remote {
     }
 
     fn list_starting_with(&self, prefix: String, start: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
-        // Only S3 lists in order.
-        if self.s3.is_none() {
-            return self.list(prefix);
-        }
         Box::pin(async move {
             let (path, after) = (Path::from(prefix.as_str()), Path::from(start.as_str()));
             let request = || {
@@ -245,7 +237,7 @@ impl Objects for Remote {
     }
 
     fn keeps_deleted(&self) -> bool {
-        self.s3.as_ref().is_some_and(|s3| s3.client.saw_delete_marker())
+        self.client.as_ref().is_some_and(Client::saw_delete_marker)
     }
 }
 

@@ -137,20 +137,17 @@ impl Provider {
         if let Some(credential) = inner.cached_before(|cached| cached.renew_at) {
             return Ok(credential);
         }
-        let renewal = async {
-            let guard = inner.env.timeout(STALLED_AFTER, Arc::clone(&inner.renewing).lock_owned()).await;
-            let guard = guard.ok_or_else(|| io::Error::other("timed out waiting for AWS credentials"))?;
-            if let Some(credential) = inner.cached_before(|cached| cached.renew_at) {
-                return Ok(credential);
-            }
-            let (shared, location) = (Arc::clone(inner), location.clone());
-            let renew = move |_: &dyn Fn()| {
-                let _guard = guard;
-                shared.renew(&location).map_err(|text| io::Error::new(io::ErrorKind::InvalidInput, text))
-            };
-            Threads::of_settings().run(&inner.env, STALLED_AFTER, renew).await?
+        let guard = inner.env.timeout(STALLED_AFTER, Arc::clone(&inner.renewing).lock_owned()).await;
+        let guard = guard.ok_or_else(|| io::Error::other("timed out waiting for AWS credentials"))?;
+        if let Some(credential) = inner.cached_before(|cached| cached.renew_at) {
+            return Ok(credential);
+        }
+        let (shared, location) = (Arc::clone(inner), location.clone());
+        let renew = move |_: &dyn Fn()| {
+            let _guard = guard;
+            shared.renew(&location).map_err(|text| io::Error::new(io::ErrorKind::InvalidInput, text))
         };
-        renewal.await
+        Threads::of_settings().run(&inner.env, STALLED_AFTER, renew).await?
     }
 }
 

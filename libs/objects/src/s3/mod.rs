@@ -15,7 +15,7 @@ pub(crate) use refusal::Refusal;
 pub(crate) use settings::{Settings, Variables};
 
 use self::bucket::Bucket;
-use self::versions::{Api, Versioned};
+use self::versions::Api;
 use crate::{Background, Place, PlaceError, Remote};
 use object_store::aws::{AmazonS3Builder, AwsCredentialProvider, Checksum};
 use object_store::client::HttpClient;
@@ -60,17 +60,16 @@ pub(crate) fn open(
     // Buckets with Object Lock reject a PUT that has no checksum.
     let store = build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?;
     let basic = build(builder.with_disable_bulk_delete(true))?;
-    let remote = Arc::new(Remote::new(store, env.clone(), retries).on_s3(client.clone(), basic));
     let api = Api {
         env: env.clone(),
-        remote: Arc::clone(&remote),
+        remote: Remote::new(store, env.clone(), retries).on_s3(client.clone(), basic),
         http: HttpClient::new(client),
         credentials,
         region: settings.region,
         bucket_url: if is_virtual { endpoint.to_owned() } else { format!("{endpoint}/{bucket}") },
         prefix: Path::from(prefix).parts().map(|part| format!("{}/", part.as_ref())).collect(),
     };
-    Ok(Bucket { env: env.clone(), remote, versions: Arc::new(Versioned(Arc::new(api))) })
+    Ok(Bucket(Arc::new(api)))
 }
 
 /// The text of the first XML element with this name.

@@ -1,7 +1,7 @@
 //! The requests for versions and Object Lock, which `object_store` lacks. It still signs them.
 
 use super::{BadListing, element};
-use crate::{Background, Inspected, Lock, LockMode, Remote, StoreError, Version, Versions};
+use crate::{Inspected, Lock, LockMode, Remote, Version};
 use base64::Engine;
 use hyper::header::HeaderMap;
 use hyper::{Method, Request};
@@ -14,10 +14,7 @@ use object_store::client::{HttpClient, HttpRequestBody};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::ops::Range;
-use std::sync::Arc;
 use xsan_env::Env;
-use xsan_env::runtime::BoxFuture;
 
 /// What a signature escapes in a query, and in a path.
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -25,12 +22,10 @@ const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
 /// The most pages of one listing: 20 million versions.
 const PAGES_MAX: usize = 20_000;
 
-pub(crate) struct Versioned(pub Arc<Api>);
-
 pub(crate) struct Api {
     /// Where the requests run.
     pub env: Env,
-    pub remote: Arc<Remote>,
+    pub remote: Remote,
     pub http: HttpClient,
     pub credentials: AwsCredentialProvider,
     pub region: String,
@@ -80,7 +75,7 @@ impl Api {
         Ok(Response { is_found: parts.status.is_success(), headers: parts.headers, body })
     }
 
-    async fn list(&self, start: &str) -> Result<Vec<Version>, Error> {
+    pub async fn list(&self, start: &str) -> Result<Vec<Version>, Error> {
         let (mut versions, mut markers, mut seen) = (Vec::new(), Markers::new(), BTreeSet::new());
         while seen.len() < PAGES_MAX {
             markers.extend([("prefix", format!("{}{start}", self.prefix)), ("versions", String::new())]);
@@ -99,7 +94,7 @@ impl Api {
         Err(generic(BadListing::Endless))
     }
 
-    async fn inspect(&self, name: &str, id: Option<String>) -> Result<Inspected, Error> {
+    pub async fn inspect(&self, name: &str, id: Option<String>) -> Result<Inspected, Error> {
         let query = Vec::from_iter(id.map(|id| ("versionId", id)));
         let Response { is_found, headers, .. } = self.send(Method::HEAD, Some(name), &query, &[], "").await?;
         let header = |name: &str| headers.get(name)?.to_str().ok();
@@ -115,7 +110,7 @@ impl Api {
         })
     }
 
-    async fn lock(&self, version: &Version, lock: Lock, bypass: bool) -> Result<(), Error> {
+    pub async fn lock(&self, version: &Version, lock: Lock, bypass: bool) -> Result<(), Error> {
         let until = i64::try_from(lock.until)
             .ok()
             .and_then(|millis| Timestamp::from_millisecond(millis).ok())
@@ -137,7 +132,11 @@ impl Api {
         }
     }
 
-    async fn locks_by_default(&self) -> Result<bool, Error> {
+    pub async fn delete(&self, version: &Version) -> Result<(), Error> {
+        self.send(Method::DELETE, Some(&version.name), &[("versionId", version.id.clone())], &[], "").await.map(drop)
+    }
+
+    pub async fn locks_by_default(&self) -> Result<bool, Error> {
         let body = self.send(Method::GET, None, &[("object-lock", String::new())], &[], "").await?.body;
         if element(&body, "ObjectLockEnabled") != Some("Enabled") {
             return Err(generic(BadListing::Unsupported));
@@ -186,54 +185,4 @@ fn page(xml: &str, prefix: &str, versions: &mut Vec<(Version, bool)>) -> Result<
     let mut markers = vec![("key-marker", field(root, "NextKeyMarker").ok_or(BadListing::Truncated)?.to_owned())];
     markers.extend(field(root, "NextVersionIdMarker").map(|id| ("version-id-marker", id.to_owned())));
     Ok(Some(markers))
-}
-
-impl Versioned {
-    fn run<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
-        &self,
-        work: impl FnOnce(Arc<Api>) -> F,
-    ) -> BoxFuture<'_, T> {
-        Box::pin(Background::run(&self.0.env, work(Arc::clone(&self.0))))
-    }
-}
-
-impl Versions for Versioned {
-    fn list(&self, start: String) -> BoxFuture<'_, Result<Vec<Version>, StoreError>> {
-        self.run(|api| async move { api.remote.attempt("list the versions of", &start, || api.list(&start)).await })
-    }
-
-    fn get(
-        &self,
-        version: Version,
-        range: Option<Range<u64>>,
-        bytes_max: u64,
-    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
-        self.run(|api| async move { api.remote.get_version(&version.name, Some(&version.id), range, bytes_max).await })
-    }
-
-    fn inspect(&self, name: String, id: Option<String>) -> BoxFuture<'_, Result<Inspected, StoreError>> {
-        self.run(|api| async move { api.remote.attempt("inspect", &name, || api.inspect(&name, id.clone())).await })
-    }
-
-    fn lock(&self, version: Version, lock: Lock, bypass: bool) -> BoxFuture<'_, Result<(), StoreError>> {
-        self.run(
-            |api| async move { api.remote.attempt("lock", &version.name, || api.lock(&version, lock, bypass)).await },
-        )
-    }
-
-    fn delete(&self, Version { name, id, .. }: Version) -> BoxFuture<'_, Result<(), StoreError>> {
-        self.run(|api| async move {
-            let query = [("versionId", id)];
-            api.remote
-                .attempt("delete", &name, || api.send(Method::DELETE, Some(&name), &query, &[], ""))
-                .await
-                .map(drop)
-        })
-    }
-
-    fn locks_by_default(&self) -> BoxFuture<'_, Result<bool, StoreError>> {
-        self.run(|api| async move {
-            api.remote.attempt("read", "the bucket's Object Lock settings", || api.locks_by_default()).await
-        })
-    }
 }
