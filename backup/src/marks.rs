@@ -4,7 +4,7 @@ use crate::error::Error;
 use crate::format::name::{self, BackupId};
 use crate::repository::Repository;
 use crate::verify::{Depth, Report};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 impl Repository {
     /// Marks the backups that a look of this depth has found damaged, and takes the marks of sound ones away.
@@ -22,13 +22,8 @@ impl Repository {
         self.delete(over.map(|(id, found_by)| name::damaged(id, found_by)).collect()).await
     }
 
-    /// Backups that are marked as damaged, with the deepest look that has found it.
-    pub(crate) async fn marked(&self) -> Result<BTreeMap<BackupId, Depth>, Error> {
-        // Of two marks the last one counts.
-        Ok(self.marks().await?.into_iter().collect())
-    }
-
-    async fn marks(&self) -> Result<BTreeSet<(BackupId, Depth)>, Error> {
+    /// The marks of damage. Of those of one backup, the deepest look is last.
+    pub(crate) async fn marks(&self) -> Result<BTreeSet<(BackupId, Depth)>, Error> {
         let listed = self.listing(name::DAMAGED).await?;
         Ok(listed.iter().filter_map(|object| name::parse_damaged(&object.name)).collect())
     }

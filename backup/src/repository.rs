@@ -131,7 +131,7 @@ impl Repository {
     /// Those of the store.
     pub async fn list(&self) -> Result<List, Error> {
         let summaries = self.read_listed(name::BACKUPS, |_| true, |id| self.summary(id)).await?;
-        let mut list = List { marked: self.marked().await?, ..List::default() };
+        let mut list = List { marked: self.marks().await?.into_iter().collect(), ..List::default() };
         for (id, summary) in summaries {
             match summary {
                 Ok(root) => list.backups.extend(root.backup()),

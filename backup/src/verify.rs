@@ -58,8 +58,6 @@ pub struct DamagedBackup {
 pub struct Report {
     /// Backups that were looked at.
     pub backups: usize,
-    /// Packs that they need.
-    pub packs: usize,
     /// Every object that is damaged or missing.
     pub objects: Vec<DamagedObject>,
     /// Every backup that lacks something by that.
@@ -185,7 +183,6 @@ impl Repository {
             bad.entry(sender).or_default().push(positions(first).start..positions(last).end);
         }
         let mut there: BTreeMap<(BackupId, u32), u64> = needs.iter().flat_map(|need| listing.there(need)).collect();
-        report.packs = there.len();
         let probes = there.iter().map(|(&(sender, pack), &bytes)| ((sender, pack), name::pack(sender, pack, bytes)));
         for ((sender, pack), fault) in self.unreadable(probes.collect()).await? {
             there.remove(&(sender, pack));

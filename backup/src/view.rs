@@ -9,7 +9,7 @@ use crate::index::merge::Merge;
 use crate::index::{Extent, LBA_END, Place, Senders};
 use crate::repository::{self, Repository};
 use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -28,8 +28,10 @@ pub enum OnDamage {
 /// A part, with the blocks that it tells of.
 type Fetched = (Range<u64>, Result<Result<PartReader, Fault>, Error>);
 
-/// The extents of a run.
-pub struct RunReader {
+/// The extents of a run, in order.
+pub type RunExtents = BoxStream<'static, Result<Extent, Error>>;
+
+struct RunReader {
     parts: BoxStream<'static, Fetched>,
     part: Option<PartReader>,
     /// What the current part may tell of.
@@ -38,22 +40,27 @@ pub struct RunReader {
     on_damage: OnDamage,
 }
 
-impl RunReader {
-    /// Reads `run`, with numbers of `senders` in its extents.
-    pub fn new(repository: &Repository, run: &Run, senders: &mut Senders, on_damage: OnDamage) -> Self {
-        let numbers: Arc<[u32]> = run.needs.iter().map(|need| senders.number(need.sender)).collect();
-        let (repository, writer) = (repository.clone(), run.writer);
-        let ends = run.parts.iter().skip(1).map(|part| part.first).chain([LBA_END]);
-        let parts: Vec<_> = run.parts.iter().copied().zip(ends).zip(0..).collect();
-        let parts = stream::iter(parts).map(move |((part, end), number)| {
-            let (repository, numbers) = (repository.clone(), numbers.clone());
-            async move { (part.first..end, fetch(&repository, writer, number, part.bytes, numbers).await) }
-        });
-        Self { parts: parts.buffered(PARTS_AHEAD).boxed(), part: None, range: 0..0, writer, on_damage }
-    }
+/// Reads `run`, with numbers of `senders` in its extents.
+pub fn read_run(repository: &Repository, run: &Run, senders: &mut Senders, on_damage: OnDamage) -> RunExtents {
+    let numbers: Arc<[u32]> = run.needs.iter().map(|need| senders.number(need.sender)).collect();
+    let (repository, writer) = (repository.clone(), run.writer);
+    let ends = run.parts.iter().skip(1).map(|part| part.first).chain([LBA_END]);
+    let parts: Vec<_> = run.parts.iter().copied().zip(ends).zip(0..).collect();
+    let parts = stream::iter(parts).map(move |((part, end), number)| {
+        let (repository, numbers) = (repository.clone(), numbers.clone());
+        async move { (part.first..end, fetch(&repository, writer, number, part.bytes, numbers).await) }
+    });
+    let reader = RunReader { parts: parts.buffered(PARTS_AHEAD).boxed(), part: None, range: 0..0, writer, on_damage };
+    let extents = stream::try_unfold(reader, |mut reader| async move {
+        let next = reader.next().await?;
+        Ok::<_, Error>(next.map(|extent| (extent, reader)))
+    });
+    extents.boxed()
+}
 
+impl RunReader {
     /// The next extent; `None` behind the last.
-    pub async fn next(&mut self) -> Result<Option<Extent>, Error> {
+    async fn next(&mut self) -> Result<Option<Extent>, Error> {
         loop {
             let next = match &mut self.part {
                 Some(part) => part.next(),
@@ -115,53 +122,27 @@ pub async fn fetch(
     repository::read(&*repository.objects, name::part(writer, number), Some(0..bytes), bytes, part).await
 }
 
-/// One of the runs that are merged.
-pub enum Input {
-    /// One that is stored.
-    Run(Box<RunReader>),
-    /// One that is being made.
-    New(BoxStream<'static, Result<Vec<Extent>, Error>>, std::vec::IntoIter<Extent>),
-}
-
-impl Input {
-    async fn next(&mut self) -> Result<Option<Extent>, Error> {
-        match self {
-            Self::Run(run) => run.next().await,
-            Self::New(stream, extents) => loop {
-                if let Some(extent) = extents.next() {
-                    return Ok(Some(extent));
-                }
-                match stream.next().await {
-                    Some(next) => *extents = next?.into_iter(),
-                    None => return Ok(None),
-                }
-            },
-        }
-    }
-}
-
 /// Runs that are read as one.
 pub struct View {
-    inputs: Vec<Input>,
+    inputs: Vec<RunExtents>,
     merge: Merge,
 }
 
 impl View {
     /// Of runs, newest first.
-    pub fn new(inputs: Vec<Input>) -> Self {
+    pub fn new(inputs: Vec<RunExtents>) -> Self {
         Self { merge: Merge::new(inputs.len()), inputs }
     }
 
     /// Of stored runs.
     pub fn of(repository: &Repository, runs: &[Run], senders: &mut Senders, on_damage: OnDamage) -> Self {
-        let input = |run| Input::Run(Box::new(RunReader::new(repository, run, senders, on_damage)));
-        Self::new(runs.iter().map(input).collect())
+        Self::new(runs.iter().map(|run| read_run(repository, run, senders, on_damage)).collect())
     }
 
     /// What comes next in the volume.
     pub async fn next(&mut self) -> Result<Option<Extent>, Error> {
         while let Some(run) = self.merge.wanted() {
-            let extent = self.inputs[run].next().await?;
+            let extent = self.inputs[run].try_next().await?;
             self.merge.give(run, extent);
         }
         Ok(self.merge.next())

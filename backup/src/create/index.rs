@@ -10,9 +10,9 @@ use crate::index::tiers::{Size, taken_up};
 use crate::index::writer::{NewPart, RunWriter};
 use crate::index::{Place, Senders};
 use crate::repository::Repository;
-use crate::view::{Input, OnDamage, RunReader, View};
+use crate::view::{OnDamage, View, read_run};
 use crate::volume::{OnProgress, Progress, Source};
-use futures::{StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use xsan_env::Mutex;
@@ -44,13 +44,12 @@ pub async fn write(
             progress.done += sent.step.data_blocks * BLOCK_BYTES;
             on_progress(progress);
             sent_bytes.fetch_add(sent.bytes, Ordering::Relaxed);
-            sent.step.extents(senders.lock().number(sent.sender))
+            let extents = sent.step.extents(senders.lock().number(sent.sender));
+            stream::iter(extents.into_iter().map(Ok::<_, Error>))
         }
     });
-    let mut inputs = vec![Input::New(new.boxed(), Vec::new().into_iter())];
-    for run in taken {
-        inputs.push(Input::Run(Box::new(RunReader::new(repository, run, &mut senders.lock(), OnDamage::Fail))));
-    }
+    let mut inputs = vec![new.try_flatten().boxed()];
+    inputs.extend(taken.iter().map(|run| read_run(repository, run, &mut senders.lock(), OnDamage::Fail)));
     // With no older run below, zeroes need not be told of.
     let run = write_run(repository, begun.draft.backup.id, View::new(inputs), &senders, !kept.is_empty()).await?;
     let index_bytes: u64 = run.iter().flat_map(|run| &run.parts).map(|part| part.bytes).sum();
@@ -60,7 +59,7 @@ pub async fn write(
 
 /// How large the run of the changes alone would be, and how many bytes have to be sent.
 async fn survey(
-    mut changes: futures::stream::BoxStream<'static, Result<crate::plan::Change, Error>>,
+    mut changes: stream::BoxStream<'static, Result<crate::plan::Change, Error>>,
 ) -> Result<(Size, u64), Error> {
     let (mut size, mut data_bytes) = (Size::default(), 0);
     while let Some(change) = changes.try_next().await? {
