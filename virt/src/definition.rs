@@ -40,9 +40,13 @@ impl Disk {
     }
 }
 
+/// Parses a definition, or an element of one.
+pub fn parse(xml: &str) -> Result<Document<'_>, Error> {
+    Document::parse(xml).map_err(|cause| error(Invalid, format!("cannot parse the guest's definition: {cause}"), ""))
+}
+
 pub(crate) fn disks(xml: &str) -> Result<Vec<Disk>, Error> {
-    let document = Document::parse(xml)
-        .map_err(|cause| error(Invalid, format!("cannot parse the guest's definition: {cause}"), ""))?;
+    let document = parse(xml)?;
     let disk = |disk: Node<'_, '_>| {
         let nbd = child(disk, "source").filter(|source| source.attribute("protocol") == Some("nbd"));
         let vhost = child(disk, "source").filter(|_| disk.attribute("type") == Some("vhostuser"));
@@ -126,7 +130,8 @@ pub(crate) fn io_threads(xml: &str) -> Vec<u32> {
     ids
 }
 
-fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
+/// The first child element with this name.
+pub fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
     parent.children().find(|node| node.has_tag_name(name))
 }
 

@@ -6,7 +6,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it starts programs and reads image files")]
 
 pub mod check;
-mod definition;
+pub mod definition;
 pub mod disk;
 mod error;
 pub mod guests;

@@ -7,15 +7,8 @@ use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
 use xsan_env::quote;
 use xsan_types::ErrorKind::Invalid;
+use xsan_virt::definition::{child, parse};
 use xsan_virt::disk;
-
-fn parse(xml: &str) -> Result<Document<'_>, Error> {
-    Document::parse(xml).map_err(|cause| error(Invalid, format!("cannot parse the guest's definition: {cause}"), ""))
-}
-
-fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
-    parent.children().find(|node| node.has_tag_name(name))
-}
 
 fn find_disk<'a, 'input>(document: &'a Document<'input>, target: &str) -> Option<Node<'a, 'input>> {
     let mut disks = child(document.root_element(), "devices")?.children().filter(|node| node.has_tag_name("disk"));

@@ -1,6 +1,7 @@
 //! Copies the data of a disk: one end reads while the other writes. Holes are neither read nor written.
 
 use super::source::Source;
+use crate::error::Error;
 use futures::TryFutureExt;
 use std::ops::Range;
 use tokio::sync::mpsc;
@@ -67,19 +68,14 @@ pub(super) async fn flush(disk: &mut Disk, in_flight: &mut usize) -> Result<(), 
     disk.flush().await
 }
 
-/// The end that failed, and how. Files fail like connections.
-pub(super) enum Fault<E> {
-    Source(ClientError),
-    Target(E),
-}
-
-/// Passes these ranges to `write`. `on_read` receives the length of each piece.
-pub(super) async fn copy<E, F: Future<Output = Result<(), E>>>(
+/// Passes these ranges to `write`. `on_read` receives the length of each piece, and `of_source` describes a failure to read.
+pub(super) async fn copy<F: Future<Output = Result<(), Error>>>(
     source: Source,
     ranges: Vec<Range<u64>>,
     write: impl FnOnce(mpsc::Receiver<Piece>) -> F,
     on_read: impl Fn(u64),
-) -> Result<(), Fault<E>> {
+    of_source: impl FnOnce(ClientError) -> Error,
+) -> Result<(), Error> {
     let ((sender, mut read), (written, pieces)) = (mpsc::channel::<Piece>(PIECES), mpsc::channel(PIECES));
     let passing = async move {
         while let Some(piece) = read.recv().await {
@@ -90,9 +86,7 @@ pub(super) async fn copy<E, F: Future<Output = Result<(), E>>>(
         }
         Ok(())
     };
-    let reading = source.read(ranges, sender).map_err(Fault::Source);
-    let writing = write(pieces).map_err(Fault::Target);
-    tokio::try_join!(reading, passing, writing).map(drop)
+    tokio::try_join!(source.read(ranges, sender).map_err(of_source), passing, write(pieces)).map(drop)
 }
 
 pub(super) fn bytes_in(ranges: &[Range<u64>]) -> u64 {

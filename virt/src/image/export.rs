@@ -1,13 +1,14 @@
 //! Exports a volume or a snapshot to an image.
 
-use super::copy::{Fault, bytes_in, copy};
+use super::copy::{bytes_in, copy};
 use super::format::Format;
 use super::qemu::{self, Served};
 use super::source::Source;
 use super::target::Target;
-use super::volume::{check_key, of_volume, open_read_only, settled};
+use super::volume::{check_key, of_volume, open, settled};
 use super::{of_file, of_image};
 use crate::error::{Error, error};
+use futures::TryFutureExt;
 use rustix::fs::OFlags;
 use serde::Serialize;
 use std::fs::{File, Permissions};
@@ -19,6 +20,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempPath;
 use xsan_api::client::Client;
 use xsan_api::{VolumeInfo, command};
+use xsan_gateway::gate::READ_ONLY_SUFFIX;
 use xsan_types::ErrorKind::{Exists, Invalid, Unavailable};
 
 /// What to export, and where to.
@@ -85,7 +87,8 @@ impl Export {
             let text = format!("volume {name} is encrypted, but its image would not be");
             return Err(error(Invalid, text, "pass --allow-plain, or create a backup with --key-file"));
         }
-        let disk = open_read_only(&volume, &options.volume).await?;
+        // A read-only connection does not keep the volume from a guest.
+        let disk = open(&volume, &format!("{}{READ_ONLY_SUFFIX}", options.volume)).await?;
         let (size, mut source) = (disk.size(), Source::Volume(disk));
         let before = if must_be_idle { Some(client.volume(name).await?) } else { None };
         let ranges = source.data().await.map_err(|cause| of_volume(&options.volume, &cause))?;
@@ -102,10 +105,8 @@ impl Export {
         let Self { options, format, source, size, ranges, before } = self;
         let partial = if options.file == Path::new("-") { None } else { Some(PartialFile::new(&options)?) };
         let (target, served) = target(partial.as_ref(), format, size, &options.file).await?;
-        copy(source, ranges, |pieces| target.write(pieces), on_read).await.map_err(|fault| match fault {
-            Fault::Source(cause) => of_volume(&options.volume, &cause),
-            Fault::Target(cause) => of_image(&options.file.to_string_lossy(), &cause),
-        })?;
+        let write = |pieces| target.write(pieces).map_err(|cause| of_image(&options.file.to_string_lossy(), &cause));
+        copy(source, ranges, write, on_read, |cause| of_volume(&options.volume, &cause)).await?;
         if let Some(served) = served {
             served.end().await?;
         }

@@ -1,7 +1,7 @@
 //! Imports an image, or the disks of an appliance, into new or empty volumes.
 
 use super::appliance::{Appliance, ApplianceDisk};
-use super::copy::{Fault, bytes_in, copy};
+use super::copy::{bytes_in, copy};
 use super::destination::{Destination, name_taken};
 use super::format::Format;
 use super::input::{self, Content, Opened};
@@ -247,10 +247,7 @@ impl Job {
                 observer(Event::Progress { done, total });
             }
         };
-        copy(source, ranges, |pieces| destination.write(pieces), on_read).await.map_err(|fault| match fault {
-            Fault::Source(cause) => of_source(image, &cause),
-            Fault::Target(error) => error,
-        })?;
+        copy(source, ranges, |pieces| destination.write(pieces), on_read, |cause| of_source(image, &cause)).await?;
         let read = read.into_inner();
         if is_pipe {
             // This may be the only sign that the previous command in the pipeline has failed.

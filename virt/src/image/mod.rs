@@ -33,7 +33,7 @@ pub use self::format::Format;
 pub use self::import::{Event, Import, ImportOptions, Observer};
 pub use self::origin::Origin;
 pub use self::room::spare_bytes;
-pub use self::volume::{NewVolume, connect, of_volume, open};
+pub use self::volume::{NewVolume, of_volume, open};
 
 use crate::error::{Error, error};
 use std::io;

@@ -22,7 +22,7 @@ pub(super) struct Layout {
 
 /// The parts of a disk that reveal its layout.
 pub(super) struct Survey {
-    head: Vec<u8>,
+    pub head: Vec<u8>,
     /// An MBR does not record the sector size. These are the places where its partitions begin with either size.
     samples: BTreeMap<u64, Vec<u8>>,
 }

@@ -38,19 +38,11 @@ pub(super) struct Inspection {
     observer: Observer,
     /// The advice with which an incomplete disk is refused. `None`: it causes only a warning.
     advice: Option<&'static str>,
-    is_like_a_disk: bool,
 }
 
 impl Inspection {
     pub fn new(name: &str, head: Vec<u8>, observer: &Observer, advice: Option<&'static str>) -> Self {
-        let is_like_a_disk = partitions::is_like_a_disk(&head);
-        Self {
-            name: name.to_owned(),
-            survey: Survey::new(head),
-            observer: Arc::clone(observer),
-            advice,
-            is_like_a_disk,
-        }
+        Self { name: name.to_owned(), survey: Survey::new(head), observer: Arc::clone(observer), advice }
     }
 
     /// Fails with `InvalidData` if the image is truncated.
@@ -98,7 +90,7 @@ impl Inspection {
             warn(format!("the disk in {name} seems to be truncated: {why}"));
         }
         // `truncate -s 100MB` makes a valid disk of such a length.
-        if self.advice.is_some() && !self.is_like_a_disk && !length.is_multiple_of(512) {
+        if self.advice.is_some() && !partitions::is_like_a_disk(&self.survey.head) && !length.is_multiple_of(512) {
             return Err(refuse(format!("it is truncated, or not a disk: its {length} bytes end within a sector")));
         }
         if layout.is_some_and(|layout| layout.sector == LARGE_SECTOR) {

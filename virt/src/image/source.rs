@@ -17,7 +17,7 @@ pub(super) const WHOLE_DISK: u64 = u64::MAX;
 /// The same for an image. Older versions of QEMU accept only 32-bit lengths.
 const IMAGE_MAP_BYTES: u64 = 1 << 30;
 /// In the state of an extent: it reads as zeroes.
-const ZERO: u64 = 2;
+pub(super) const ZERO: u64 = 2;
 
 pub(super) enum Source {
     Volume(Disk),
@@ -71,18 +71,22 @@ pub(super) async fn mapped(disk: &mut Disk, step: u64) -> Result<Vec<Range<u64>>
 fn allocated(file: &File, size: u64) -> io::Result<Vec<Range<u64>>> {
     let (mut data, mut at) = (Vec::new(), 0);
     while at < size {
-        let start = match rustix::fs::seek(file, SeekFrom::Data(at)) {
-            Ok(start) => start,
-            Err(Errno::NXIO) => break,
-            // Devices and some file systems do not know their holes.
-            Err(Errno::INVAL | Errno::OPNOTSUPP) => at,
-            Err(error) => return Err(error.into()),
-        };
-        let end = rustix::fs::seek(file, SeekFrom::Hole(start)).unwrap_or(size).min(size);
-        data.push(start..end);
-        at = end;
+        let next = next_data(file, at, size)?;
+        at = next.end;
+        data.extend((!next.is_empty()).then_some(next));
     }
     Ok(data)
+}
+
+/// The next range of a file that may have data, up to `end`. It is empty if there is none.
+pub(super) fn next_data(file: &File, from: u64, end: u64) -> io::Result<Range<u64>> {
+    match rustix::fs::seek(file, SeekFrom::Data(from)) {
+        Ok(start) => Ok(start.min(end)..rustix::fs::seek(file, SeekFrom::Hole(start)).unwrap_or(end).min(end)),
+        Err(Errno::NXIO) => Ok(end..end),
+        // Devices and some file systems do not know their holes.
+        Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(from..end),
+        Err(errno) => Err(errno.into()),
+    }
 }
 
 async fn read_disk(mut disk: Disk, ranges: Vec<Range<u64>>, out: Sender<Piece>) -> Result<(), ClientError> {

@@ -55,17 +55,8 @@ pub(super) async fn check_key(client: &Client, volume: &VolumeInfo) -> Result<()
 
 /// Opens a volume, or a snapshot of it (`vm1@name`), at the socket of the node that serves it.
 pub async fn open(volume: &VolumeInfo, export: &str) -> Result<Disk, Error> {
-    connect(volume, &Connect::to(export)).await
-}
-
-/// Like [`open`], but the connection does not keep the volume from a guest.
-pub(super) async fn open_read_only(volume: &VolumeInfo, export: &str) -> Result<Disk, Error> {
-    open(volume, &format!("{export}{READ_ONLY_SUFFIX}")).await
-}
-
-/// Like [`open`], with further options for the negotiation.
-pub async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Error> {
-    let (export, name) = (how.export.trim_end_matches(READ_ONLY_SUFFIX), &volume.name);
+    let how = &Connect::to(export);
+    let (export, name) = (export.trim_end_matches(READ_ONLY_SUFFIX), &volume.name);
     let socket = xsan_gateway::uri::socket(&volume.uri);
     let socket = socket.ok_or_else(|| error(Invalid, "this node has no NBD socket", ""))?;
     let connected = async { Disk::connect(Stream::connect_unix(socket).await?, how).await };

@@ -10,14 +10,9 @@ mod library;
 mod virsh;
 
 #[cfg(feature = "libvirt")]
-pub use library::{connect, open};
+pub use library::{connect, define, open};
 #[cfg(not(feature = "libvirt"))]
-pub use virsh::connect;
-
-#[cfg(feature = "libvirt")]
-pub use library::define;
-#[cfg(not(feature = "libvirt"))]
-pub use virsh::define;
+pub use virsh::{connect, define};
 
 use crate::error::{Error, error};
 use futures::stream::BoxStream;

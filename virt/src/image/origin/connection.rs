@@ -3,6 +3,7 @@
 use crate::error::{Error, error};
 use crate::image::copy::Disk;
 use crate::image::reason;
+use crate::image::source::ZERO;
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -23,8 +24,6 @@ use xsan_types::{BLOCK_BYTES, ErrorKind};
 const QUEUED_MAX: usize = 64;
 /// The range of one request for the allocation map.
 const MAP_BYTES: u64 = 1 << 30;
-/// In the state of an extent: it reads as zeroes.
-const ZERO: u64 = 2;
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 const ESHUTDOWN: u32 = 108;
 
@@ -93,7 +92,7 @@ async fn relay(mut disk: Disk, mut calls: mpsc::Receiver<Call>) -> Result<(), Cl
 }
 
 pub(super) struct Connection {
-    bytes: u64,
+    pub bytes: u64,
     has_map: bool,
     /// The limits of a read.
     read_bytes: Range<u64>,
@@ -136,10 +135,6 @@ impl Connection {
     pub async fn close(&mut self, env: &Env) {
         self.calls = mpsc::channel(1).0;
         env.timeout(CLOSE_WITHIN, &mut self.ended).await;
-    }
-
-    pub fn bytes(&self) -> u64 {
-        self.bytes
     }
 
     async fn call(&self, command: u16, Range { start, end }: Range<u64>) -> Result<Reply, SourceError> {

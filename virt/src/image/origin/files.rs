@@ -1,16 +1,15 @@
 //! Opens an image in place, and notices when one of its files changes.
 
+use super::connection::Connection;
 use crate::error::{Error, error};
 use crate::image::compression::Compression;
-use crate::image::copy::Disk;
 use crate::image::format::{Format, HEAD_BYTES};
 use crate::image::import::{ImportOptions, Observer};
 use crate::image::input::{self, Content};
 use crate::image::part::Part;
 use crate::image::qemu::{self, Served};
-use crate::image::{container, of_file};
+use crate::image::{container, of_file, source};
 use clap::ValueEnum;
-use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 use std::fs::File;
 use std::io::{self, Read};
@@ -26,10 +25,9 @@ use xsan_types::ErrorKind::Invalid;
 
 const IN_PLACE: &str = "unpack it first, or import it without --instant";
 
-pub(super) enum Opened {
-    Raw(Raw),
-    /// With what must live as long as the connection.
-    Served(Box<Disk>, (Served, Part)),
+pub(super) enum Disk {
+    File(Raw),
+    Nbd(Connection),
 }
 
 /// A raw image.
@@ -44,7 +42,7 @@ pub(super) struct Raw {
 pub(super) struct Files {
     queue: Queue,
     files: Arc<Vec<File>>,
-    stamps: Vec<(u64, u64)>,
+    pub stamps: Vec<(u64, u64)>,
 }
 
 /// A device has neither. Its node gets a new time at each boot.
@@ -55,10 +53,6 @@ fn stamp(file: &File) -> io::Result<(u64, u64)> {
 }
 
 impl Files {
-    pub fn stamps(&self) -> &[(u64, u64)] {
-        &self.stamps
-    }
-
     /// A write sets the time before it changes the content, so whatever was read before this succeeds is unchanged.
     pub async fn check(&self, env: &Env) -> Result<(), SourceError> {
         if self.files.is_empty() {
@@ -113,7 +107,7 @@ fn options_of(location: &SourceLocation) -> Result<ImportOptions, Error> {
 }
 
 /// `is_first` adds the checks that take time in proportion to the size. Later, the stamps show that they would still pass.
-pub(super) async fn open(env: &Env, location: &SourceLocation, is_first: bool) -> Result<(Opened, Files), Error> {
+pub(super) async fn open(env: &Env, location: &SourceLocation, is_first: bool) -> Result<(Disk, Files), Error> {
     let mut options = options_of(location)?;
     // A copy that has begun needs this state, whatever has appeared beside it since.
     options.ignore_snapshots |= !is_first;
@@ -125,31 +119,29 @@ pub(super) async fn open(env: &Env, location: &SourceLocation, is_first: bool) -
         check_in_place(&options.image, &shown, options.format)?;
         input::open(&options, &(Arc::new(drop) as Observer), false)
     };
-    let (opened, paths) = match env.blocking_in(&queue, find).await? {
+    let (disk, paths) = match env.blocking_in(&queue, find).await? {
         input::Opened::Image(Content::File(part)) => {
-            (Opened::Raw(Raw { env: env.clone(), queue: queue.clone(), part }), Vec::new())
+            (Disk::File(Raw { env: env.clone(), queue: queue.clone(), part }), Vec::new())
         }
         input::Opened::Image(Content::Qemu(image, part)) => {
             let (served, disk) = match is_first {
                 true => qemu::open(&image).await?,
                 false => Served::start(&image.source, image.format, false).await?,
             };
-            (Opened::Served(Box::new(disk), (served, part)), qemu::other_files(&image).await?)
+            let paths = qemu::other_files(&image).await?;
+            (Disk::Nbd(Connection::new(env, disk, (served, part))), paths)
         }
         _ => return Err(error(Invalid, format!("{name} is an appliance, so it cannot be used in place"), IN_PLACE)),
     };
-    let first = match &opened {
-        Opened::Raw(Raw { part, .. }) | Opened::Served(_, (_, part)) => Arc::clone(&part.file),
-    };
-    let is_raw = matches!(opened, Opened::Raw(_));
+    let raw = if let Disk::File(raw) = &disk { Some(Arc::clone(&raw.part.file)) } else { None };
     let open_all = move || {
         // QEMU may have got a copy of a descriptor.
-        let first = if is_raw { first.try_clone() } else { File::open(path) };
+        let first = raw.map_or_else(|| File::open(path), |file| file.try_clone());
         let files: Vec<File> = [first].into_iter().chain(paths.iter().map(File::open)).collect::<io::Result<_>>()?;
         Ok((files.iter().map(stamp).collect::<io::Result<_>>()?, files))
     };
     let (stamps, files) = env.blocking_in(&queue, open_all).await.map_err(|cause| of_file(&name, cause))?;
-    Ok((opened, Files { queue, files: Arc::new(files), stamps }))
+    Ok((disk, Files { queue, files: Arc::new(files), stamps }))
 }
 
 impl Raw {
@@ -180,13 +172,6 @@ impl Raw {
     /// In bytes.
     pub async fn next_data(&self, from: u64) -> Result<Range<u64>, SourceError> {
         let end = self.bytes();
-        let seek = move |file: &File| match rustix::fs::seek(file, SeekFrom::Data(from)) {
-            Ok(start) => Ok(start.min(end)..rustix::fs::seek(file, SeekFrom::Hole(start)).unwrap_or(end).min(end)),
-            Err(Errno::NXIO) => Ok(end..end),
-            // Devices and some file systems do not know their holes.
-            Err(Errno::INVAL | Errno::OPNOTSUPP) => Ok(from..end),
-            Err(errno) => Err(errno.into()),
-        };
-        self.with_file(from, seek).await
+        self.with_file(from, move |file| source::next_data(file, from, end)).await
     }
 }

@@ -4,7 +4,7 @@ mod connection;
 mod files;
 
 use self::connection::Connection;
-use self::files::{Files, Opened};
+use self::files::{Disk, Files};
 use futures::future::join_all;
 use futures::future::try_join_all;
 use std::ops::Range;
@@ -21,11 +21,6 @@ const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// How long the choice of samples waits for the allocation map.
 const MAP_WITHIN: Duration = Duration::from_secs(10);
-
-enum Disk {
-    File(files::Raw),
-    Nbd(Connection),
-}
 
 /// An open image or NBD export. All ranges are in blocks, and the last block is padded with zeroes.
 pub struct Origin {
@@ -91,16 +86,13 @@ impl Origin {
     async fn connect(env: &Env, location: &SourceLocation, is_first: bool) -> Result<Self, ApiError> {
         let (disk, files) = match location {
             SourceLocation::Nbd { uri } => (Disk::Nbd(Connection::to(env, uri).await?), Files::default()),
-            _ => match files::open(env, location, is_first).await? {
-                (Opened::Raw(raw), files) => (Disk::File(raw), files),
-                (Opened::Served(disk, process), files) => (Disk::Nbd(Connection::new(env, *disk, process)), files),
-            },
+            _ => files::open(env, location, is_first).await?,
         };
         let bytes = match &disk {
             Disk::File(raw) => raw.bytes(),
-            Disk::Nbd(connection) => connection.bytes(),
+            Disk::Nbd(connection) => connection.bytes,
         };
-        let identity = SourceIdentity { bytes, samples: Vec::new(), files: files.stamps().to_vec() };
+        let identity = SourceIdentity { bytes, samples: Vec::new(), files: files.stamps.clone() };
         Ok(Self { env: env.clone(), disk, files, identity, checked_at: Mutex::new(env.now()) })
     }
 
