@@ -404,6 +404,44 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
 }
 
+/// The methods of a verifier that check the handshake's signature. The peer shows a raw public key, or else a certificate.
+macro_rules! verify_signatures {
+    (raw_keys: $raw_keys:literal) => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, TlsError> {
+            Err(TlsError::General("TLS 1.2 is not supported".into()))
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            shown: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, TlsError> {
+            let algorithms = &provider().signature_verification_algorithms;
+            if $raw_keys {
+                let key = rustls::pki_types::SubjectPublicKeyInfoDer::from(shown.as_ref());
+                rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, signature, algorithms)
+            } else {
+                rustls::crypto::verify_tls13_signature(message, shown, signature, algorithms)
+            }
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            provider().signature_verification_algorithms.supported_schemes()
+        }
+
+        fn requires_raw_public_keys(&self) -> bool {
+            $raw_keys
+        }
+    };
+}
+pub(crate) use verify_signatures;
+
 fn has_aes_instructions() -> bool {
     #[cfg(target_arch = "x86_64")]
     return std::arch::is_x86_feature_detected!("aes");

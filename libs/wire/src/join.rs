@@ -5,7 +5,7 @@
 //! the secret in the request. Bytes: docs/protocol/wire.md.
 
 use crate::codec::{Field, decode, structures};
-use crate::identity::{IdentityError, certified, client_builder, provider, server_name, sha256};
+use crate::identity::{IdentityError, certified, client_builder, provider, server_name, sha256, verify_signatures};
 use data_encoding::HEXLOWER_PERMISSIVE;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
@@ -154,14 +154,8 @@ pub async fn join(
     request: &[u8],
     patience: Duration,
 ) -> Result<Vec<u8>, JoinError> {
-    exchange(
-        env,
-        stream,
-        PinnedAuthority { cluster: token.cluster, authority: Some(token.authority) },
-        request,
-        patience,
-    )
-    .await
+    let verifier = PinnedAuthority { cluster: token.cluster, authority: Some(token.authority) };
+    exchange(env, stream, verifier, request, patience).await
 }
 
 /// As [`join`], with a server that claims to be of `cluster` under any CA. It is not authenticated: the request must hold no
@@ -260,28 +254,7 @@ impl ServerCertVerifier for PinnedAuthority {
         verifier.verify_server_cert(end_entity, &[], &server_name(self.cluster, node), &[], now)
     }
 
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, TlsError> {
-        Err(TlsError::General("TLS 1.2 is not supported".into()))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, TlsError> {
-        let algorithms = &provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
-    }
+    verify_signatures!(raw_keys: false);
 }
 
 #[cfg(test)]
