@@ -4,7 +4,7 @@ use crate::refused;
 use raft_meta::{Command, MetaError, MetaState};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
+    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData,
 };
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Env;
 use xsan_types::ErrorKind;
+use xsan_wire::identity::PublicKey;
 
 /// A name in every host's certificate, for clients that dial a name which the host cannot know.
 const COMMON_SERVER_NAME: &str = "nbd.xsan.internal";
@@ -23,28 +24,13 @@ const COMMON_SERVER_NAME: &str = "nbd.xsan.internal";
 const P256_PREFIX: &[u8] =
     b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
 
-/// An uncompressed point of P-256.
-#[derive(Debug)]
-pub struct PublicKey([u8; 65]);
-
-impl PublicKeyData for PublicKey {
-    fn der_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &PKCS_ECDSA_P256_SHA256
-    }
-}
-
 /// Parses a client's public key.
 ///
 /// # Errors
 /// It is not a P-256 key in PEM.
 pub fn parse_public_key(pem: &str) -> Result<PublicKey, ClusterError> {
     let der = SubjectPublicKeyInfoDer::from_pem_slice(pem.as_bytes()).ok();
-    let point = der.and_then(|der| <[u8; 65]>::try_from(der.as_ref().strip_prefix(P256_PREFIX)?).ok());
-    point.filter(|point| point[0] == 4).map(PublicKey).ok_or_else(|| {
+    der.and_then(|der| PublicKey::from_point(der.as_ref().strip_prefix(P256_PREFIX)?)).ok_or_else(|| {
         let message = "the public key is not an ECDSA P-256 key in PEM".to_owned();
         refused(ErrorKind::Invalid, message, "use `xsan client create`, which creates the key")
     })
@@ -68,6 +54,7 @@ pub async fn ensure_authority(member: &Member) -> Result<(), ClusterError> {
     }
 }
 
+#[derive(Debug)]
 pub(crate) struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pub(crate) certificate: Certificate,
@@ -123,15 +110,10 @@ fn subject(kind: DnType, value: &str) -> DistinguishedName {
 }
 
 /// Issues a host's certificate once the name that the client expects is known.
+#[derive(Debug)]
 struct ServerCertificates {
     authority: Authority,
     names: Vec<String>,
-}
-
-impl fmt::Debug for ServerCertificates {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ServerCertificates({:?})", self.names)
-    }
 }
 
 impl ResolvesServerCert for ServerCertificates {

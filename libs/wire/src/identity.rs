@@ -89,16 +89,11 @@ fn named_node(name: &str, cluster: ClusterId) -> Option<NodeId> {
 }
 
 /// A cluster's certificate authority. Its private key may sign a node into the cluster: keep it where the cluster is administered.
+#[derive(Debug)]
 pub struct Ca {
     cluster: ClusterId,
     key: KeyPair,
     certificate_pem: String,
-}
-
-impl fmt::Debug for Ca {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Ca({})", self.cluster)
-    }
 }
 
 impl Ca {
@@ -156,9 +151,7 @@ impl Ca {
     /// # Errors
     /// [`IdentityError::PublicKey`], [`IdentityError::Make`].
     pub fn issue_generation(&self, node: NodeId, public_key: &[u8], generation: u64) -> Result<String, IdentityError> {
-        if public_key.len() != PUBLIC_KEY_BYTES || public_key[0] != 4 {
-            return Err(IdentityError::PublicKey);
-        }
+        let public_key = PublicKey::from_point(public_key).ok_or(IdentityError::PublicKey)?;
         let mut names = vec![node_name(self.cluster, node)];
         if generation > 0 {
             names.push(format!("g{generation}.{}", names[0]));
@@ -171,15 +164,24 @@ impl Ca {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         let issuer = Issuer::new(Self::params(self.cluster), &self.key);
-        Ok(params.signed_by(&PublicKey(public_key), &issuer)?.pem())
+        Ok(params.signed_by(&public_key, &issuer)?.pem())
     }
 }
 
-struct PublicKey<'a>(&'a [u8]);
+/// A public key that a CA can sign.
+#[derive(Debug)]
+pub struct PublicKey([u8; PUBLIC_KEY_BYTES]);
 
-impl PublicKeyData for PublicKey<'_> {
+impl PublicKey {
+    /// `None` unless the bytes are an uncompressed point of P-256.
+    pub fn from_point(point: &[u8]) -> Option<Self> {
+        point.try_into().ok().map(Self).filter(|key| key.0[0] == 4)
+    }
+}
+
+impl PublicKeyData for PublicKey {
     fn der_bytes(&self) -> &[u8] {
-        self.0
+        &self.0
     }
 
     fn algorithm(&self) -> &'static SignatureAlgorithm {
@@ -188,13 +190,8 @@ impl PublicKeyData for PublicKey<'_> {
 }
 
 /// A node's key, made on the node.
+#[derive(Debug)]
 pub struct NodeKey(KeyPair);
-
-impl fmt::Debug for NodeKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NodeKey")
-    }
-}
 
 impl NodeKey {
     /// A new key.
