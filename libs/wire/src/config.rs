@@ -142,11 +142,6 @@ impl Endpoint {
         self
     }
 
-    /// The node that this is.
-    pub fn node(&self) -> NodeId {
-        self.node
-    }
-
     /// Number of this process, new at every start.
     pub fn instance(&self) -> u64 {
         self.instance

@@ -158,7 +158,8 @@ pub enum PayloadCheck {
 impl PayloadCheck {
     /// The value of the header's field.
     fn of(self, payload: &Payload) -> Crc32c {
-        if self == Self::Tls || payload.pieces().is_empty() { Crc32c(0) } else { payload.crc() }
+        let pieces = payload.pieces();
+        if self == Self::Tls || pieces.is_empty() { Crc32c(0) } else { crc_of(pieces.iter().map(|piece| &**piece)) }
     }
 }
 

@@ -65,7 +65,7 @@ impl Lanes {
         })
     }
 
-    fn created(&self) -> impl Iterator<Item = &Link> {
+    pub(crate) fn created(&self) -> impl Iterator<Item = &Link> {
         self.links.get().into_iter().flatten().filter_map(OnceLock::get)
     }
 
@@ -78,14 +78,6 @@ impl Lanes {
             LinkState::Down { until, .. } => (3, Some(*until)),
         };
         self.created().map(Link::state).max_by_key(rank).unwrap_or(LinkState::Idle)
-    }
-
-    pub(crate) fn follow_route(&self) {
-        self.created().for_each(Link::follow_route);
-    }
-
-    pub(crate) fn end_backoff(&self) {
-        self.created().for_each(Link::end_backoff);
     }
 }
 

@@ -38,9 +38,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 const SLOW_AFTER: Duration = Duration::from_millis(100);
 
 /// How a connection to a peer fares.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub enum LinkState {
     /// Nobody has asked for it, or it ended in order.
+    #[default]
     Idle,
     /// On the way.
     Connecting,
@@ -66,6 +67,7 @@ pub(crate) struct Siblings {
 }
 
 /// What the task and the callers share.
+#[derive(Default)]
 struct State {
     outbox: Outbox,
     link: LinkState,
@@ -132,13 +134,7 @@ impl Link {
         siblings: &Siblings,
         allowance: Allowance,
     ) -> Self {
-        let state = State {
-            outbox: Outbox::new(&endpoint.limits, siblings),
-            link: LinkState::Idle,
-            failures: 0,
-            running: false,
-            closed: false,
-        };
+        let state = State { outbox: Outbox::new(&endpoint.limits, siblings), ..State::default() };
         Self(Arc::new(Shared {
             endpoint: endpoint.clone(),
             target,

@@ -51,11 +51,6 @@ impl Payload {
             Self::Pieces(pieces) => pieces,
         }
     }
-
-    /// CRC-32C over all pieces; 0 for no bytes.
-    pub fn crc(&self) -> Crc32c {
-        crc_of(self.pieces().iter().map(|piece| &**piece))
-    }
 }
 
 impl From<Buf> for Payload {

@@ -52,11 +52,6 @@ impl Peer {
         Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated, route, backoff_ended })
     }
 
-    /// Which node it is.
-    pub fn node(&self) -> NodeId {
-        self.node
-    }
-
     /// The calling thread's link of a class.
     pub(crate) fn link(&self, class: Class) -> &Link {
         self.lanes(class).link()
@@ -64,6 +59,10 @@ impl Peer {
 
     fn lanes(&self, class: Class) -> &Lanes {
         &self.links[class as usize]
+    }
+
+    fn created_links(&self) -> impl Iterator<Item = &Link> {
+        self.links.iter().chain([&self.bypass]).flat_map(Lanes::created)
     }
 
     /// The link for a guest's small read. It shares messages with other small calls unless it would wait behind large ones.
@@ -104,7 +103,7 @@ impl Peer {
 
     /// The peer is known to run: the next call connects at once, however many attempts have failed.
     pub fn end_backoff(&self) {
-        self.links.iter().chain([&self.bypass]).for_each(Lanes::end_backoff);
+        self.created_links().for_each(Link::end_backoff);
         self.backoff_ended.notify_waiters();
     }
 
@@ -121,7 +120,7 @@ impl Peer {
     /// Changes the route. Existing connections follow when their requests are answered, or when they fall silent.
     pub fn set_relay(&self, relay: Option<Relay>) {
         self.route.set(relay);
-        self.links.iter().chain([&self.bypass]).for_each(Lanes::follow_route);
+        self.created_links().for_each(Link::follow_route);
     }
 
     /// Waits until a connection has failed or was slow to be established since the last call. It wakes only one caller.

@@ -95,7 +95,6 @@ struct Slot {
     ends_at: u64,
     cost: u64,
     is_large: bool,
-    used: bool,
     sent: bool,
     device: Option<DeviceId>,
     /// It was sent within the shared window.
@@ -118,6 +117,7 @@ pub(crate) struct Moved {
 }
 
 /// Bounded by [`Limits`]: what waits for its turn; by [`Window`]: what waits for its answer.
+#[derive(Default)]
 pub(crate) struct Outbox {
     queue: VecDeque<Queued>,
     /// The cost of what is queued here and in the other lanes of the class, which share one limit.
@@ -154,28 +154,12 @@ pub(crate) struct Outbox {
 impl Outbox {
     pub(crate) fn new(limits: &Limits, siblings: &Siblings) -> Self {
         Self {
-            queue: VecDeque::new(),
             queued_bytes: Arc::clone(&siblings.queued_bytes),
-            heads: Vec::new(),
-            heads_taken: 0,
-            slots: Vec::new(),
-            free: Vec::new(),
-            sent: 0,
-            sent_bytes: 0,
-            large_bytes: 0,
-            earliest: None,
             requests_max: limits.queue_requests_max,
             bytes_max: limits.queue_bytes_max,
-            flows: BTreeMap::new(),
-            parked: 0,
-            next_parked: 0,
             allowance: Allowance::UNLIMITED,
-            own_bytes: 0,
             shared: Arc::clone(&siblings.window),
-            next_number: 0,
-            progress: None,
-            taken_bytes: 0,
-            written_bytes: 0,
+            ..Self::default()
         }
     }
 
@@ -246,7 +230,7 @@ impl Outbox {
         let Request { waiting, deadline, renewal, device, .. } = request;
         let number = self.next_number;
         self.next_number += 1;
-        let slot = Slot { waiting, deadline, renewal, number, cost, is_large, used: true, device, ..Slot::default() };
+        let slot = Slot { waiting, deadline, renewal, number, cost, is_large, device, ..Slot::default() };
         if self.free.pop().is_some() {
             self.slots[index as usize] = slot;
         } else {
@@ -386,7 +370,7 @@ impl Outbox {
     /// The answer to `id` has come. `Err`: nothing of that id was asked. `Ok(None)`: nobody waits for it any more.
     pub(crate) fn answered(&mut self, id: u64) -> Result<Option<Waiting>, ()> {
         let index = u32::try_from(id).map_err(|_| ())?;
-        self.slots.get(index as usize).filter(|slot| slot.used && slot.sent).ok_or(())?;
+        self.slots.get(index as usize).filter(|slot| slot.sent).ok_or(())?;
         let slot = self.give_back(index);
         let first = &mut self.flows.entry(slot.device).or_default().answered;
         *first = Some(first.map_or(slot.number, |first| first.min(slot.number)));

@@ -6,7 +6,7 @@ use xsan_env::Mutex;
 use xsan_types::DeviceId;
 
 /// How many bytes a lane may have unanswered.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Allowance {
     /// Without borrowing, and so without a lock that other workers take.
     pub(crate) own_bytes: u64,
