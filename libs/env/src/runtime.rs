@@ -6,6 +6,7 @@ use futures::FutureExt;
 use std::any::Any;
 use std::fmt;
 use std::future::Future;
+use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -83,17 +84,24 @@ pub trait Runtime: Send + Sync + 'static {
     fn assign(&self, _work: Work) -> Option<Env> {
         None
     }
-    /// See [`Env::pin_to_worker`].
+    /// Keeps its tasks on their worker, or lets them move again. Only one of these tasks may call it.
     fn pin_to_worker(&self, _is_pinned: bool) {}
-    /// See [`Env::is_moving`].
+    /// Whether its tasks move as soon as they are not pinned. The task that unpins them is polled again after the move.
     fn is_moving(&self) -> bool {
         false
     }
 }
 
-/// Handle on the world; cheap to clone.
+/// Handle on the world; cheap to clone. It also has the methods of [`Runtime`], such as `now` and `random`.
 #[derive(Clone)]
 pub struct Env(Arc<dyn Runtime>);
+
+impl Deref for Env {
+    type Target = dyn Runtime;
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
+}
 
 impl fmt::Debug for Env {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -107,10 +115,6 @@ impl Env {
         Self(runtime)
     }
 
-    pub(crate) fn placement(&self) -> Option<&Placement> {
-        self.0.placement()
-    }
-
     /// Starts its tasks on the worker that has the least of this work. It counts as assigned until the last clone is dropped.
     /// A worker that calls this keeps the work itself, because it is going to use it.
     ///
@@ -120,44 +124,9 @@ impl Env {
         self.0.assign(work).unwrap_or_else(|| self.clone())
     }
 
-    /// Keeps its tasks on their worker, or lets them move again. Only one of these tasks may call it.
-    pub fn pin_to_worker(&self, is_pinned: bool) {
-        self.0.pin_to_worker(is_pinned);
-    }
-
-    /// Whether its tasks move as soon as they are not pinned. The task that unpins them is polled again after the move.
-    pub fn is_moving(&self) -> bool {
-        self.0.is_moving()
-    }
-
-    /// See [`Runtime::now`].
-    pub fn now(&self) -> Moment {
-        self.0.now()
-    }
-
-    /// See [`Runtime::wall_millis`].
-    pub fn wall_millis(&self) -> u64 {
-        self.0.wall_millis()
-    }
-
-    /// See [`Runtime::hardware_millis`].
-    pub fn hardware_millis(&self) -> u64 {
-        self.0.hardware_millis()
-    }
-
-    /// 64 random bits.
-    pub fn random(&self) -> u64 {
-        self.0.random()
-    }
-
     /// 128 random bits, for identities and tokens.
     pub fn random_u128(&self) -> u128 {
         u128::from(self.0.random()) << 64 | u128::from(self.0.random())
-    }
-
-    /// See [`Runtime::boot_id`].
-    pub fn boot_id(&self) -> u128 {
-        self.0.boot_id()
     }
 
     /// Starts a task. Dropping the handle lets it run on.
