@@ -44,7 +44,9 @@ pub trait Disk: Send + Sync + 'static {
     /// Fills `into` (its whole length) from `offset`.
     fn read(&self, offset: u64, into: BufMut) -> IoFuture<BufMut>;
     /// Writes all of `data` at `offset`.
-    fn write(&self, offset: u64, data: Buf) -> IoFuture<()>;
+    fn write(&self, offset: u64, data: Buf) -> IoFuture<()> {
+        self.write_vectored(offset, vec![data])
+    }
     /// Writes the concatenation of `data` at `offset` (each piece sector-aligned in memory and length).
     fn write_vectored(&self, offset: u64, data: Vec<Buf>) -> IoFuture<()>;
     /// Makes everything that completed before the call stable.

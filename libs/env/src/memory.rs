@@ -50,6 +50,7 @@ struct Latency {
     nanos: Range<u64>,
 }
 
+#[derive(Default)]
 struct State {
     media: Media,
     plans: Plans,
@@ -116,17 +117,7 @@ impl MemoryDisk {
     fn build(name: &str, bytes: u64, sector: u32, latency: Option<Latency>) -> Self {
         assert!(matches!(sector, 512 | 4096) && bytes.is_multiple_of(u64::from(sector)), "{bytes} in {sector}");
         let geometry = Geometry { bytes, sector };
-        let state = State {
-            reports_write_through: false,
-            media: Media::new(sector),
-            plans: Plans::new(mix(bytes)),
-            counters: Counters::default(),
-            poisoned: false,
-            crashes: 0,
-            power_losses: 0,
-            in_flight: BTreeMap::new(),
-            next_request: 0,
-        };
+        let state = State { media: Media::new(sector), plans: Plans::new(mix(bytes)), ..State::default() };
         Self {
             shared: Arc::new(Shared { name: name.to_owned(), geometry, latency, state: Mutex::new(state) }),
             opened_at: None,
@@ -246,11 +237,6 @@ impl MemoryDisk {
     /// Overwrites stable bytes past all faults and counters.
     pub fn poke(&self, offset: u64, bytes: &[u8]) {
         self.shared.state.lock().media.poke(offset, bytes);
-    }
-
-    /// Bytes of memory behind the pages written so far.
-    pub fn resident_bytes(&self) -> u64 {
-        self.shared.state.lock().media.current().resident_bytes()
     }
 
     fn start<T: Send + 'static>(
@@ -440,10 +426,6 @@ impl Disk for MemoryDisk {
             return ready(Err(error));
         }
         self.start(|_, done| Action::Read { offset, into, done }, bytes)
-    }
-
-    fn write(&self, offset: u64, data: Buf) -> IoFuture<()> {
-        self.write_vectored(offset, vec![data])
     }
 
     fn write_vectored(&self, offset: u64, data: Vec<Buf>) -> IoFuture<()> {

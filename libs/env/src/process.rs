@@ -38,12 +38,6 @@ impl Process {
         Some(Self { boot, namespace, pid, started: Stat::of(pid).map_or(0, |stat| stat.started) })
     }
 
-    /// The IDs of all processes that `/proc` shows.
-    pub fn ids() -> Vec<i32> {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
-    }
-
     /// The inverse of `to_string`.
     pub fn parse(text: &str) -> Option<Self> {
         let [boot, namespace, pid, started] = text.split(':').collect::<Vec<_>>()[..] else { return None };

@@ -287,10 +287,6 @@ impl Disk for HeldDisk {
         self.start(|held| async move { held.disk.read(offset, into).await })
     }
 
-    fn write(&self, offset: u64, data: Buf) -> IoFuture<()> {
-        self.write_vectored(offset, vec![data])
-    }
-
     fn write_vectored(&self, offset: u64, data: Vec<Buf>) -> IoFuture<()> {
         let bytes = data.iter().map(|piece| piece.len() as u64).sum();
         if let Err(error) = self.geometry().check("write", offset, bytes, data.iter().map(|piece| &**piece)) {

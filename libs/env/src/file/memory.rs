@@ -27,6 +27,7 @@ struct State {
     files: BTreeMap<String, Content>,
     /// Number of crashes; a handle from before the last one is dead.
     crashes: u64,
+    /// Operations that changed something (replace, append, sync, truncate, remove, creation) since the start.
     operations: u64,
     /// Operation number to fail, where and with which errno.
     fault: Option<(u64, FaultAt, i32)>,
@@ -43,11 +44,6 @@ impl MemoryDirectory {
     /// An empty directory.
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Operations that changed something (replace, append, sync, truncate, remove, creation) since the start.
-    pub fn operations(&self) -> u64 {
-        self.0.lock().operations
     }
 
     /// Makes the `nth` changing operation from now (1 = the next) fail with `errno`.

@@ -46,11 +46,6 @@ impl OsDirectory {
         Ok(opened)
     }
 
-    /// Where the files lie.
-    pub fn path(&self) -> &Path {
-        &self.inner.path
-    }
-
     fn work<T: Send + 'static>(
         &self,
         name: &str,

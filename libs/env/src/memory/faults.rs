@@ -123,6 +123,7 @@ impl Counters {
 }
 
 /// Planned faults; each fires once.
+#[derive(Default)]
 pub(super) struct Plans {
     plans: Vec<(Operation, u64, Fault)>,
     pub(super) dead: Option<i32>,
@@ -133,7 +134,7 @@ pub(super) struct Plans {
 
 impl Plans {
     pub(super) fn new(seed: u64) -> Self {
-        Self { plans: Vec::new(), dead: None, full_from: None, seed }
+        Self { seed, ..Self::default() }
     }
 
     pub(super) fn add(&mut self, operation: Operation, nth: u64, fault: Fault) {

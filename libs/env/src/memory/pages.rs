@@ -46,10 +46,6 @@ impl Pages {
             bytes[inside..inside + length].copy_from_slice(&from[done..done + length]);
         }
     }
-
-    pub(super) fn resident_bytes(&self) -> u64 {
-        self.0.len() as u64 * PAGE
-    }
 }
 
 /// A write that no flush has covered yet.
@@ -62,6 +58,7 @@ struct Change {
 }
 
 /// The medium behind its volatile write cache.
+#[derive(Default)]
 pub(super) struct Media {
     sector: u32,
     current: Pages,
@@ -74,14 +71,7 @@ pub(super) struct Media {
 
 impl Media {
     pub(super) fn new(sector: u32) -> Self {
-        Self {
-            sector,
-            current: Pages::default(),
-            stable: BTreeMap::new(),
-            unflushed: Vec::new(),
-            next_change: 0,
-            damaged: BTreeSet::new(),
-        }
+        Self { sector, ..Self::default() }
     }
 
     pub(super) fn current(&self) -> &Pages {
