@@ -142,11 +142,8 @@ impl Faults {
     /// Whether the host lost power since this was last asked about `path`. To be followed by [`Faults::settled`] once everything
     /// is taken back.
     fn lost_power(&self, path: &Path) -> io::Result<bool> {
-        match std::fs::read_to_string(self.note(path, "boot")) {
-            Ok(text) => Ok(text != self.boot_text()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(error),
-        }
+        let noted = crate::file::read_file(&self.note(path, "boot"))?;
+        Ok(noted.is_some_and(|text| text != self.boot_text().as_bytes()))
     }
 
     fn settled(&self, path: &Path) -> io::Result<()> {

@@ -17,6 +17,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::oneshot;
+use xsan_types::bytes::Reader;
 
 /// Bytes of a record before what it replaces: number, offset, length, whether the replaced bytes follow (else: zeroes).
 const HEAD: usize = 8 + 8 + 4 + 4;
@@ -45,16 +46,9 @@ impl Record {
     }
 
     /// The next record; `None` at the end, or where the process ended in the middle of one: its write had not begun.
-    fn decode(bytes: &mut &[u8]) -> Option<Self> {
-        let (head, rest) = bytes.split_first_chunk::<HEAD>()?;
-        let word = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("8 bytes"));
-        let half = |at: usize| u32::from_le_bytes(head[at..at + 4].try_into().expect("4 bytes"));
-        let (number, offset, length) = (word(0), word(8), half(16) as usize);
-        let (old, rest) = match half(20) {
-            0 => (vec![0; length], rest),
-            _ => (rest.get(..length)?.to_vec(), &rest[length..]),
-        };
-        *bytes = rest;
+    fn decode(rest: &mut Reader<'_>) -> Option<Self> {
+        let (number, offset, length) = (rest.u64()?, rest.u64()?, rest.u32()? as usize);
+        let old = if rest.u32()? == 0 { vec![0; length] } else { rest.take(length)?.to_vec() };
         Some(Self { number, offset, old })
     }
 }
@@ -128,7 +122,7 @@ fn records(path: &Path) -> io::Result<BTreeMap<u64, Record>> {
     let mut records = BTreeMap::new();
     for flush in noted(path)? {
         let bytes = std::fs::read(path.with_extension(format!("undo.{flush}")))?;
-        let mut rest = &*bytes;
+        let mut rest = Reader::new(&bytes);
         while let Some(record) = Record::decode(&mut rest) {
             records.insert(record.number, record);
         }

@@ -5,13 +5,14 @@
 //! of the first of those.
 
 use super::Faults;
-use crate::file::AppendFile;
+use crate::file::{AppendFile, read_file};
 use crate::memory::{Keep, mix};
 use crate::runtime::BoxFuture;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use xsan_types::bytes::Reader;
 
 /// Bytes of a change before what it cut off: the file's length before it, and the number of those bytes.
 const HEAD: usize = 8 + 8;
@@ -23,19 +24,14 @@ struct Change {
 }
 
 fn changes(note: &Path) -> io::Result<Vec<Change>> {
-    let bytes = match std::fs::read(note) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        read => read?,
+    let bytes = read_file(note)?.unwrap_or_default();
+    let mut rest = Reader::new(&bytes);
+    // The last one may be cut short: the process ended before it made the change.
+    let next = || {
+        let (before, length) = (rest.u64()?, rest.u64()?);
+        Some(Change { before, cut: rest.take(length as usize)?.to_vec() })
     };
-    let (mut rest, mut changes) = (&*bytes, Vec::new());
-    while let Some((head, behind)) = rest.split_first_chunk::<HEAD>() {
-        let word = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("8 bytes"));
-        // Cut short: the process ended before it made the change.
-        let Some((cut, behind)) = behind.split_at_checked(word(8) as usize) else { break };
-        changes.push(Change { before: word(0), cut: cut.to_vec() });
-        rest = behind;
-    }
-    Ok(changes)
+    Ok(std::iter::from_fn(next).collect())
 }
 
 /// Before the first file of the directory at `path` is read: what power loss takes goes.
