@@ -1,6 +1,8 @@
 //! The interface between the admin API and the process that it manages.
 
+use lsm_block::volume::salvage::SalvageProgress;
 use raft_meta::{Command, MetaState, Outcome, PinId, ServiceAddress};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -8,7 +10,7 @@ use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::report::Reports;
 use xsan_cluster::{ClusterError, Done, Events, Facts};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, Registry};
+use xsan_env::{Env, Mutex, Registry};
 use xsan_replication::{Replicator, Site};
 use xsan_scheduler::Scheduler;
 use xsan_serving::Serving;
@@ -46,6 +48,8 @@ pub struct Daemon {
     pub shutdown: xsan_cluster::shutdown::Gate,
     /// The queue of the requests whose transactions have conflicted.
     pub conflicts: tokio::sync::Mutex<()>,
+    /// Its salvages, by target. One has ended when its sender is dropped.
+    pub salvages: Mutex<BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>>,
 }
 
 /// A cluster as the admin API sees it. Tests of the API supply only metadata, and replace the provided methods that they reach.

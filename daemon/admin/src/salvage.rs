@@ -3,13 +3,11 @@
 use super::handler::{Admin, Answer, Routes, find_volume, invalid, unavailable};
 use crate::cluster::Cluster;
 use crate::paths::Path;
+use axum::Json;
 use axum::extract::Query;
-use axum::{Extension, Json};
 use lsm_block::VolumeError;
 use lsm_block::volume::salvage::{DoubtfulRanges, Salvage, SalvageProgress};
 use raft_meta::{Command, MetaState, PinId, SafeguardCommand, Volume};
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use tokio::sync::watch;
 use xsan_api::op;
 use xsan_api::{ClearQuery, UnreadableQuery};
@@ -18,7 +16,6 @@ use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_control::health::suspects::{doubt, salvage_first};
-use xsan_env::Mutex;
 use xsan_serving::data_loss::KnownLoss;
 use xsan_types::{CheckpointRef, VolumeId};
 
@@ -27,11 +24,8 @@ const VERSIONS_MAX: u64 = 4 << 20;
 /// Salvages that one process runs at a time. More are refused.
 const RUNNING_MAX: usize = 4;
 
-/// The salvages of this process, by target. One has ended when its sender is dropped.
-type Running = Arc<Mutex<BTreeMap<VolumeId, watch::Receiver<SalvageProgress>>>>;
-
-fn begin(running: &Running, target: &Volume) -> Result<watch::Sender<SalvageProgress>, ClusterError> {
-    let mut running = running.lock();
+fn begin(cluster: &dyn Cluster, target: &Volume) -> Result<watch::Sender<SalvageProgress>, ClusterError> {
+    let mut running = cluster.daemon()?.salvages.lock();
     running.retain(|_, progress| progress.has_changed().is_ok());
     if running.contains_key(&target.id) {
         return invalid(format!("another salvage is already writing to volume {}", target.name));
@@ -46,14 +40,12 @@ fn begin(running: &Running, target: &Volume) -> Result<watch::Sender<SalvageProg
 }
 
 pub(super) fn routes() -> Routes {
-    let running = Extension(Running::default());
     Routes::new()
         .serve(op::lost_data(), lost_data)
         .serve(op::unreadable(), unreadable)
         .serve(op::clear_suspect(), clear_suspect)
         .serve(op::salvage_status(), status)
         .serve(op::salvage_volume(), salvage)
-        .map(|_, route| route.layer(running.clone()))
 }
 
 /// What of a volume is lost. If it does not open, that is all of it, and the reason is returned too.
@@ -111,8 +103,8 @@ async fn clear_suspect(admin: Admin, Path(name): Path<String>, Query(query): Que
     admin.apply(Command::Safeguard(SafeguardCommand::ClearSuspect { volume })).await
 }
 
-async fn status(admin: Admin, running: Extension<Running>, Path(name): Path<String>) -> Answer<SalvageStatus> {
-    let target = find_volume(&admin.cluster.view(), &name)?.id;
+async fn status(admin: Admin, Path(name): Path<String>) -> Answer<SalvageStatus> {
+    let (target, running) = (find_volume(&admin.cluster.view(), &name)?.id, &admin.cluster.daemon()?.salvages);
     let progress = running.lock().get(&target).filter(|it| it.has_changed().is_ok()).map(|it| *it.borrow());
     let SalvageProgress { is_copying, done_bytes, total_bytes } = progress
         .ok_or_else(|| ClusterError::Invalid(format!("no salvage is writing to volume {name} on this host")))?;
@@ -121,18 +113,13 @@ async fn status(admin: Admin, running: Extension<Running>, Path(name): Path<Stri
 }
 
 /// Answers when the salvage is complete. It stops when the client hangs up.
-async fn salvage(
-    admin: Admin,
-    Extension(running): Extension<Running>,
-    Path(name): Path<String>,
-    Json(request): Json<SalvageVolume>,
-) -> Answer<Salvaged> {
+async fn salvage(admin: Admin, Path(name): Path<String>, Json(request): Json<SalvageVolume>) -> Answer<Salvaged> {
     let (cluster, view) = (&*admin.cluster, admin.cluster.view());
     let (source, target) = (find_volume(&view, &request.source)?, find_volume(&view, &name)?);
     if source.id == target.id {
         return invalid("a volume cannot be salvaged into itself");
     }
-    let progress = begin(&running, target)?;
+    let progress = begin(cluster, target)?;
     let salvage = prepare(cluster, &view, source, target).await?;
     crate::lease::leased(cluster, admin.serving()?.attach(&name)).await?;
     let attached = admin.serving()?.volumes().serving(target.id).ok_or(VolumeError::Closed)?;

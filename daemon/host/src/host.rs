@@ -225,6 +225,7 @@ impl Host {
             notifier: Notifier::new(&member),
             shutdown: Gate::default(),
             conflicts: tokio::sync::Mutex::default(),
+            salvages: Mutex::default(),
             serving,
             devices,
             scheduler,
