@@ -201,7 +201,6 @@ impl Scrubber {
                 *self.progress.lock() = Progress::default();
             }
             report.is_running = true;
-            self.progress.lock().resume(&report, &devices);
             self.progress.lock().update(self.env.now(), &devices);
         }
         // A restart must not drop a pass that somebody has asked for.

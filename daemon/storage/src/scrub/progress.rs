@@ -76,19 +76,6 @@ impl Progress {
         self.devices.entry(device).or_default()
     }
 
-    /// Takes over the pass of an older release, which reads one device after the other.
-    pub(super) fn resume(&mut self, report: &ScrubReport, devices: &Devices) {
-        let Some((last, shard)) = report.at.filter(|_| self.devices.is_empty()) else { return };
-        let mut bytes = report.done_bytes;
-        for (device, used) in devices.range(..last) {
-            let done = self.of(*device);
-            done.done_bytes = bytes.min(used.unwrap_or(0));
-            done.finish();
-            bytes -= done.done_bytes;
-        }
-        self.of(last).advance(shard, bytes);
-    }
-
     /// Adds the devices that are new, and drops those that the node no longer has.
     pub(super) fn update(&mut self, now: Moment, devices: &Devices) {
         self.devices.retain(|device, _| devices.contains_key(device));
@@ -212,7 +199,7 @@ mod tests {
         assert_eq!(report.at, Some((DeviceId(2), shard(2))));
 
         let places = |mut progress: Progress| {
-            progress.resume(&report, &all);
+            progress.update(at(2), &all);
             [1, 2, 3].map(|device| progress.of(DeviceId(device)).clone()).map(|it| (it.is_done, it.at))
         };
         let saved = serde_json::to_vec(&super::super::Saved { report: &report, progress: &progress }).expect("JSON");
@@ -220,6 +207,6 @@ mod tests {
         let restarted = serde_json::from_slice(&saved).expect("the progress");
         assert_eq!(places(restarted), [(true, Some(shard(1))), (false, Some(shard(2))), (false, Some(shard(3)))]);
         let upgraded = serde_json::from_slice(&serde_json::to_vec(&report).expect("JSON")).expect("no progress");
-        assert_eq!(places(upgraded), [(true, None), (false, Some(shard(2))), (false, None)]);
+        assert_eq!(places(upgraded), [(false, None); 3]);
     }
 }
