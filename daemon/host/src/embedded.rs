@@ -9,7 +9,7 @@ use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{IoCounts, NodeFacts, NodeReport};
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Mutex;
-use xsan_node::Node;
+use xsan_node::{Node, NodeOpenError, OpenProgress};
 use xsan_serving::VolumeManager;
 use xsan_storage::Storage;
 use xsan_storage::follow::Follower;
@@ -79,7 +79,15 @@ impl EmbeddedNode {
         let failed = |reason: String| ClusterError::Node { node: name.clone(), reason };
         let disk = storage.open_disk(&self.device_file(), None).await?;
         let opened = storage.open_node(view.cluster, self.id).await?;
-        storage.add_device(&opened, &name, &(disk, self.index())).await?;
+        let outdated = |device| {
+            failed(format!(
+                "{}. Reconnect the newer disk. Only if no other copy of its data exists, delete {} and restart the node, which \
+                 then accepts this disk as it is",
+                NodeOpenError::Outdated(device),
+                self.index().display()
+            ))
+        };
+        storage.add_device(&opened, &name, &(disk, self.index()), true, &OpenProgress::default(), outdated).await?;
         let statuses = opened.devices().await.map_err(|error| failed(error.to_string()))?;
         let status = statuses.into_iter().next().ok_or_else(|| failed("the node has no device".into()))?;
         Ok((opened, status))

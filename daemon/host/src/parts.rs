@@ -17,7 +17,7 @@ use xsan_env::scratch::Scratch;
 use xsan_env::{Directory, Disk, Env, Listener};
 use xsan_node::Node;
 use xsan_serving::cold_tier::{BucketOpener, system_opener};
-use xsan_storage::devices::Disks;
+use xsan_storage::devices::{Disks, Os};
 use xsan_storage::files::lock_directory;
 use xsan_storage::memory::Budget;
 use xsan_storage::{Storage, metadata_copy};
@@ -162,7 +162,8 @@ impl Parts {
         links.set_group(group.clone());
         let storage = storage.with_history(&group, &identity.authority);
         let node = storage.open_node(identity.cluster, identity.node).await?;
-        let (mut disks, opened) = Disks::open(&storage, &node, &settings.name, dir, settings.device_paths(dir)).await;
+        let (platform, paths) = (Arc::new(Os(storage.clone())), settings.device_paths(dir));
+        let (mut disks, opened) = Disks::open_on(platform, &storage, &node, &settings.name, dir, paths).await;
         disks.use_stable_names(|renamed| crate::settings::devices::rename(dir, renamed));
         let mut readable = disks.responding();
         readable.extend(opened.clone());

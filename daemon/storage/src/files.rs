@@ -48,11 +48,8 @@ pub async fn lock_directory(env: &Env, dir: &Path) -> Result<std::fs::File, Clus
 fn try_lock(dir: &Path) -> std::io::Result<std::fs::File> {
     std::fs::create_dir_all(dir)?;
     let lock = std::fs::OpenOptions::new().create(true).truncate(false).write(true).open(dir.join("lock"))?;
-    match lock.try_lock() {
-        Ok(()) => Ok(lock),
-        Err(std::fs::TryLockError::WouldBlock) => Err(std::io::ErrorKind::WouldBlock.into()),
-        Err(std::fs::TryLockError::Error(error)) => Err(error),
-    }
+    lock.try_lock()?;
+    Ok(lock)
 }
 
 /// The directory of a device's shard index. It is named by the device id, because paths of disks change.

@@ -175,10 +175,6 @@ impl DiskProbe {
         Some(SlowDisk { device, delay_millis, slowness })
     }
 
-    fn note(&self, asked: Option<Moment>) {
-        *self.asked.lock() = asked;
-    }
-
     /// One damaged copy is left to the scrub.
     async fn finds_superblock(&self) -> bool {
         for offset in SUPERBLOCK_OFFSETS {
@@ -216,7 +212,7 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
         let is_hung = writes.observe(node.disk_requests_of(device), node.oldest_unanswered_of(device))
             || index_periods >= INDEX_HUNG_AFTER_PERIODS;
         let was_unreadable = node.is_unreadable(device);
-        probe.note(Some(probe.env.now()));
+        *probe.asked.lock() = Some(probe.env.now());
         // Together, so that both reads share the wake-ups of the disk's worker and of this thread.
         let check_superblock = async { node.set_unreadable(device, !probe.finds_superblock().await) };
         tokio::select! {
@@ -234,7 +230,7 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
         if let Some(delay) = probe.excessive_delay(&node, device, probe.silent_for()) {
             *probe.delayed.lock() = Some((delay, probe.env.now()));
         }
-        probe.note(None);
+        *probe.asked.lock() = None;
         if probe.env.now().since(mirrored) >= MIRROR_EVERY && !node.is_unreadable(device) {
             mirrored = probe.env.now();
             drop(node.restore_mirror(device));

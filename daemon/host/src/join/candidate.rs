@@ -50,8 +50,6 @@ pub struct JoinOptions {
 /// What a host has become.
 #[derive(Clone, Debug)]
 pub struct Joined {
-    /// Its node.
-    pub node: NodeId,
     /// Devices whose disks it brought with their data.
     pub kept: Vec<DeviceId>,
     /// For the operator.
@@ -126,7 +124,7 @@ pub async fn join(
     identity.write(&place.dir)?;
     discard(&place.dir.join(JOINING_FILE))?;
     let kept = request.brought.iter().map(|disk| disk.device).filter(|device| admitted.devices.contains(device));
-    Ok(Joined { node: admitted.node, kept: kept.collect(), warnings: admitted.warnings })
+    Ok(Joined { kept: kept.collect(), warnings: admitted.warnings })
 }
 
 /// A host that reaches nobody where the cluster says that its nodes are would wait for them for ever.

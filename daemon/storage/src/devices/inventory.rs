@@ -1,7 +1,7 @@
 //! The disks that the settings list, and how they are opened when the daemon starts.
 
 use super::opening::{Locks, Opening};
-use super::platform::{Addition, Os, Platform};
+use super::platform::{Addition, Platform};
 use crate::disks::blank::refuse_repeated;
 use crate::disks::label::device_label;
 use crate::disks::{Storage, stable_name};
@@ -80,17 +80,6 @@ impl Unopened {
 impl Disks {
     /// Adds the disks at `paths` to `node`, whose name is `name`. The node runs without any disk that cannot be opened. A disk that
     /// another node served last stays closed until the metadata is current. One that takes long is served later.
-    pub async fn open(
-        storage: &Storage,
-        node: &Arc<Node>,
-        name: &str,
-        dir: &Path,
-        paths: Vec<PathBuf>,
-    ) -> (Self, OpenDisks) {
-        Self::open_on(Arc::new(Os(storage.clone())), storage, node, name, dir, paths).await
-    }
-
-    /// As [`Disks::open`], on any platform.
     pub async fn open_on(
         platform: Arc<dyn Platform>,
         storage: &Storage,

@@ -10,7 +10,7 @@ mod search;
 mod stamps;
 
 pub use inventory::{Disks, OpenDisks};
-pub use platform::{Addition, Platform};
+pub use platform::{Addition, Os, Platform};
 
 use crate::disks::blank::{refuse_repeated, refuse_used};
 use crate::disks::label::{check_cluster, check_servable, device_label, older_copy, read_label};
@@ -78,7 +78,7 @@ pub struct Devices {
 }
 
 impl Devices {
-    /// Takes over the result of [`Disks::open`], and starts to probe the disks. `on_change` is called when a device was opened or closed.
+    /// Takes over the result of [`Disks::open_on`], and starts to probe the disks. `on_change` is called when a device was opened or closed.
     pub fn new(
         member: &Member,
         storage: Storage,
@@ -90,7 +90,7 @@ impl Devices {
         let (member, node, on_change) = (member.clone(), Arc::clone(node), Box::new(on_change));
         let (probes, editing, released) = Default::default();
         let locks = disks.locks.clone();
-        let platform = disks.platform.clone().unwrap_or_else(|| Arc::new(platform::Os(storage.clone())));
+        let platform = disks.platform.clone().unwrap_or_else(|| Arc::new(Os(storage.clone())));
         let (settings, disks) = (platform.settings().unwrap_or(settings), Mutex::new(disks));
         let devices =
             Self { member, storage, platform, node, settings, on_change, disks, probes, locks, editing, released };
@@ -123,11 +123,6 @@ impl Devices {
     /// The disks that are served, with their devices.
     pub fn served(&self) -> BTreeMap<PathBuf, DeviceId> {
         self.disks.lock().served.clone()
-    }
-
-    /// The disks in the settings that are not served, with the reasons.
-    pub fn unopened(&self) -> BTreeMap<PathBuf, String> {
-        self.disks.lock().not_served().into_iter().map(|disk| (disk.path, disk.why)).collect()
     }
 
     /// The age of the oldest unanswered probe, or of a write that hangs. A disk that is handled as stalled does not count against its host.
@@ -329,7 +324,7 @@ impl Devices {
         futures::future::join(late, join_all(awaited.into_iter().map(|path| self.await_disk(path)))).await;
     }
 
-    /// Completes what [`Disks::open`] has begun.
+    /// Completes what [`Disks::open_on`] has begun.
     async fn finish_opening(self: &Arc<Self>, late: Late) {
         let (copies, opening, adding) = match late {
             Late::Opening(copies, opening, adding) => (copies, opening, adding),

@@ -62,7 +62,7 @@ pub trait Platform: Send + Sync + 'static {
 }
 
 /// The operating system of this process.
-pub(super) struct Os(pub Storage);
+pub struct Os(pub Storage);
 
 impl Os {
     /// A path that hangs blocks no work on others.
@@ -77,7 +77,7 @@ impl Platform for Os {
         let Addition { node, name, dir, device, disk, is_verified, progress, outdated } = addition;
         let opened = (disk, index_of(dir, device));
         Box::pin(async move {
-            match self.0.add_unless_outdated(node, name, &opened, is_verified, &progress, outdated).await {
+            match self.0.add_device(node, name, &opened, is_verified, &progress, outdated).await {
                 // The index cannot tell every error of the system disk from damage.
                 Err(ClusterError::Node { node, reason }) if !self.is_writable(dir).await => {
                     Err(ClusterError::io(format!("node {node}"))(io::Error::other(reason)))

@@ -165,25 +165,12 @@ impl Storage {
         node.map_err(|error| ClusterError::Node { node: id.to_string(), reason: error.to_string() })
     }
 
-    /// Opens a device of a node. A shard index is a view of its device: a damaged one is moved aside and rebuilt.
+    /// Opens a device of a node, as [`Node::add_device_with`]. A shard index is a view of its device: a damaged one is moved aside
+    /// and rebuilt. `outdated` makes the error for a disk that is older than its index.
     ///
     /// # Errors
     /// The device is of another cluster, damaged, an older copy, or cannot be read.
-    pub async fn add_device(&self, node: &Node, name: &str, disk: &OpenDisk) -> Result<DeviceId, ClusterError> {
-        let outdated = |device| {
-            let reason = format!(
-                "{}. Reconnect the newer disk. Only if no other copy of its data exists, delete {} and restart the node, which \
-                 then accepts this disk as it is",
-                NodeOpenError::Outdated(device),
-                disk.1.display()
-            );
-            ClusterError::Node { node: name.to_owned(), reason }
-        };
-        self.add_unless_outdated(node, name, disk, true, &OpenProgress::default(), outdated).await
-    }
-
-    /// As [`Storage::add_device`] and [`Node::add_device_with`]. `outdated` makes the error for a disk that is older than its index.
-    pub(crate) async fn add_unless_outdated(
+    pub async fn add_device(
         &self,
         node: &Node,
         name: &str,
