@@ -8,6 +8,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
+use xsan_api::ApiError;
 use xsan_gateway::client::{Client, ClientError, Connect};
 use xsan_launcher::{Dev, client, last_lines};
 
@@ -63,6 +64,35 @@ impl Outcome {
     #[must_use]
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("no JSON ({error}): {self:?}"))
+    }
+
+    /// The `code` of its error (docs/errors.md); empty if it printed no error as JSON.
+    #[must_use]
+    pub fn error_code(&self) -> String {
+        // Warnings precede the error.
+        let error = self.stderr.lines().rev().find_map(|line| serde_json::from_str::<ApiError>(line).ok());
+        error.map_or_else(String::new, |error| error.code)
+    }
+
+    /// Whether `health` or `status` printed a problem with this code and subject, whose JSON has all `words`.
+    #[must_use]
+    pub fn has_problem(&self, code: &str, subject: &str, words: &[&str]) -> bool {
+        let printed: Value = serde_json::from_str(&self.stdout).unwrap_or_default();
+        let problems = printed.get("problems").unwrap_or(&printed).as_array().into_iter().flatten();
+        let mut texts = problems.filter(|it| it["code"] == code && it["subject"] == subject).map(Value::to_string);
+        texts.any(|text| words.iter().all(|word| text.contains(word)))
+    }
+
+    /// The events that `xsan events` printed.
+    ///
+    /// # Panics
+    /// It printed something else.
+    #[must_use]
+    pub fn events(&self) -> Vec<Value> {
+        let parse = |line: &str| {
+            serde_json::from_str::<Value>(line).unwrap_or_else(|error| panic!("no JSON ({error}): {line}"))
+        };
+        self.stdout.lines().map(parse).collect()
     }
 }
 

@@ -37,6 +37,18 @@ pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
 }
 
+/// Waits for the end of a job with `xsan job wait`, which `run` executes.
+///
+/// # Panics
+/// The job was not canceled, or the exit code does not say so.
+pub fn for_canceled_job(run: impl Fn(&[&str]) -> Outcome, id: &str) {
+    let waited = run(&["job", "wait", id]);
+    assert_eq!((waited.code, waited.error_code().as_str()), (10, "closed"), "{waited:?}");
+    let jobs = run(&["job", "history"]).json();
+    let is_canceled = jobs.as_array().into_iter().flatten().any(|job| job["id"] == id && job["state"] == "canceled");
+    assert!(is_canceled, "job {id}: {jobs}");
+}
+
 /// Waits until `status` has a problem with this code whose JSON has all `words`, and returns that JSON.
 pub(crate) fn for_problem(status: impl Fn() -> Outcome, code: &str, words: &[&str]) -> String {
     eventually(&format!("{code} with {words:?}"), || {

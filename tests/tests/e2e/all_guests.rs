@@ -128,9 +128,10 @@ fn one_schedule_follows_all_guests_and_one_failure_stops_no_other() {
     site.ok("backup schedule set all --all-guests --exclude scratch --to nas --every 1d --keep 2");
     site.wait_for("the first run", |_| true);
     assert_eq!((site.stored(), site.read("log")), (vec!["db".into(), "old".into()], "freeze db\nthaw db\n".into()));
-    let (health, advice) = (site.health(), "backup schedule set all --exclude scratch --exclude plain");
-    assert!(health.contains("skips guest plain: disk vdc") && health.contains("a part of guest db"), "{health}");
-    assert!(health.contains(advice), "{health}");
+    // Both guests lack vdc, but db has a backup of the rest and need not be excluded.
+    let (health, advice) = (site.run("health"), "backup schedule set all --exclude scratch --exclude plain");
+    let words = ["guest plain", "guest db", "vdc", &format!("{advice}`")];
+    assert!(health.has_problem("BACKUP_GUEST_SKIPPED", "all", &words), "{health:?}");
     site.ok(advice);
 
     site.remove("old.xml");
@@ -185,7 +186,7 @@ async fn a_guest_is_restored_and_defined_with_its_uefi_variables_and_tpm_state()
     assert!(site.run(RUN).stderr.contains("--allow-plain") && site.stored().is_empty());
     site.ok("backup schedule set all --allow-plain");
     site.wait_for("the first run", |_| true);
-    assert!(site.health().contains("the TPM of guest web"), "{}", site.health());
+    assert!(site.run("health").has_problem("BACKUP_UNENCRYPTED", "all", &["TPM", "guest web"]), "{}", site.health());
 
     assert_eq!(site.run("virt restore web --from nas --suffix=-2").code, 5, "the guest exists");
     assert_eq!(site.run("virt restore web --from nas --name ../x --suffix=-2").code, 2);

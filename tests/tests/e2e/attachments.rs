@@ -149,8 +149,12 @@ async fn a_client_stays_attached_after_a_handover_and_the_loss_of_its_node() {
         assert!(write_at(2).status.success(), "the operator has moved the volume there");
         assert!(hosts.run(3, &["health"]).stdout.contains("TWO_WRITERS"));
         eventually("the conflict is an event", || {
-            let events = hosts.run(3, &["events"]).stdout;
-            if events.contains("was disconnected from node n1") { Ok(()) } else { Err(events) }
+            let printed = hosts.run(3, &["events"]);
+            let is_conflict = |event: &Value| {
+                let has_code = event["kind"] == "volume_write_conflict" || event["problem"]["code"] == "TWO_WRITERS";
+                has_code && event["subject"] == "vm1" && event["message"].to_string().contains("n1")
+            };
+            if printed.events().iter().any(is_conflict) { Ok(()) } else { Err(printed.stdout) }
         });
     }
 

@@ -65,7 +65,7 @@ async fn jobs_and_repeated_requests_survive_the_host_that_received_them() {
         .await;
     assert!(copy.is_err_and(|error| error.to_string().contains("belongs to a restore")));
     run(&hosts, 1, &format!("job cancel {job}"));
-    assert!(hosts.run(3, &["job", "wait", &job]).stderr.contains("was canceled"));
+    xsan_tests::wait::for_canceled_job(|arguments| hosts.run(3, arguments), &job);
     assert_eq!(hosts.run(3, &["volume", "stat", "again"]).code, 4);
     run(&hosts, 3, "volume stat decoy");
     mount();
@@ -188,7 +188,7 @@ fn a_tenant_finds_only_its_own_backups_in_a_shared_repository() {
     let restore = format!("job restore {} acme_again --from nas", text(&own));
     tenant(&restore, 0);
     assert!(!tenant(&restore, 5).stderr.contains("exists_with_other_parameters"));
-    assert!(tenant("job backup acme_db --to nas", 2).stderr.contains("quota_exceeded"));
+    assert_eq!(tenant("job backup acme_db --to nas", 2).error_code(), "quota_exceeded");
     assert!(tenant("grant add acme_again --local", 0).stderr.contains("admits the hosts of other tenants"));
     tenant("volume delete acme_again --yes", 0);
     tenant("volume restore acme_again", 0);

@@ -74,7 +74,7 @@ fn a_schedule_verifies_its_backups_and_the_advice_for_damage_works() {
 
     std::fs::rename(&place, format!("{place}.unmounted")).expect("a rename");
     assert_ne!(verify().code, 0);
-    assert!(health().contains("the verification of backup schedule db failed"), "{}", health());
+    assert!(cluster.run(&["health"]).has_problem("BACKUP_VERIFY_FAILED", "db", &[]), "{}", health());
     std::fs::rename(format!("{place}.unmounted"), &place).expect("a rename");
     cluster.ok(&arguments("backup schedule set db --verify-every never"));
     assert!(!health().contains("BACKUP_VERIFY") && verify().stderr.contains("is off"));

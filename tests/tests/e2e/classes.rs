@@ -48,7 +48,8 @@ async fn a_pool_is_restricted_after_its_plan_and_a_volume_moves_between_classes(
     write_some(hosts.dir(2), "vm1", &ledger, &mut random, 2, 24 << 20).await;
     assert!(hosts.run(1, &["health"]).stdout.contains("POOL_MIXED_CLASSES"));
 
-    assert!(refusal(&hosts, "pool create fast --replicas 2 --class nvme").contains("disks of class nvme"));
+    let refused = hosts.run(1, &["pool", "create", "fast", "--replicas", "2", "--class", "nvme"]);
+    assert!(refused.error_code() == "does_not_fit" && refused.stderr.contains("nvme"), "{refused:?}");
     assert!(refusal(&hosts, "pool set default --class hdd --journal-class ssd").contains("--yes"));
     assert_eq!(hosts.status(1)["pools"].as_array().map(Vec::len), Some(1), "nothing has changed");
     ok(&hosts, "pool set default --class hdd --journal-class ssd --yes");

@@ -41,7 +41,7 @@ fn the_clock_of_one_host_ends_no_lock_and_no_token_and_is_reported() {
     for node in 1..=2 {
         for command in ["snapshot delete vm1@locked --yes", "volume delete vm1 --now --with-snapshots --yes"] {
             let refused = hosts.run(node, &words(command));
-            assert!(refused.stderr.contains("is locked"), "{refused:?}");
+            assert_eq!(refused.error_code(), "locked", "{refused:?}");
         }
         assert_eq!(hosts.ok(node, &words("api-token list"))[0]["state"], "valid");
     }
@@ -71,7 +71,7 @@ fn a_jump_of_the_only_clock_ends_no_lock_even_across_a_reboot() {
     machine.jump(40 * DAY_MILLIS);
     eventually("the clock has jumped", || {
         let refused = cluster.run(&words("snapshot delete vm1@locked --yes"));
-        assert!(refused.stderr.contains("is locked"), "{refused:?}");
+        assert_eq!(refused.error_code(), "locked", "{refused:?}");
         if refused.stderr.contains("this host's clock") { Ok(()) } else { Err(refused.stderr) }
     });
 
@@ -79,7 +79,7 @@ fn a_jump_of_the_only_clock_ends_no_lock_even_across_a_reboot() {
     machine.lose_power();
     cluster.start();
     let refused = cluster.run(&words("snapshot delete vm1@locked --yes"));
-    assert!(refused.stderr.contains("is locked") && refused.stderr.contains("of running time"), "{refused:?}");
+    assert!(refused.error_code() == "locked" && refused.stderr.contains("of running time"), "{refused:?}");
     let status = cluster.run(&["status"]).stdout;
     assert!(status.contains("LOCK_PROLONGED") && status.contains("RETENTION_EXTENDED"), "{status}");
 }

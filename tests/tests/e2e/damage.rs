@@ -240,8 +240,11 @@ async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
         let mended = scrub(&written.cluster);
         assert!(mended.iter().flatten().all(|is_mended| *is_mended), "{mended:?}");
         assert!(nodes.iter().all(|node| !mended[node - 1].is_empty()), "{nodes:?}: {mended:?}");
-        let events = written.cluster.run(&["events"]).stdout;
-        assert!(events.contains("repaired a damaged shard") && events.contains("a superblock or the log"), "{events}");
+        // The subject is the volume of a shard, or the device of a superblock.
+        let events = written.cluster.run(&["events"]).events();
+        let (of_shards, of_devices): (Vec<&Value>, Vec<&Value>) =
+            events.iter().filter(|event| event["kind"] == "damage_found").partition(|event| event["subject"] == "vm1");
+        assert!(!of_shards.is_empty() && !of_devices.is_empty(), "{events:?}");
         written.cluster.stop();
     }
     written.cluster.start();

@@ -62,7 +62,8 @@ fn unplug(hosts: &mut Hosts, node: usize) -> PathBuf {
     hosts.kill(node);
     rename(&hosts.dir(node).join("device.img"), &disk);
     hosts.restart(node);
-    hosts.wait_for_problem(1, "DEVICE_MISSING", &[&format!("of node n{node} is offline")]);
+    // A path that cannot be opened has this code too, but names no device.
+    hosts.wait_for_problem(1, "DEVICE_MISSING", &[&format!(r#""subject":"n{node}""#), r#""devices":[""#]);
     disk
 }
 
@@ -218,7 +219,8 @@ async fn a_blank_disk_does_not_replace_a_needed_one_and_the_old_disk_is_not_mist
     let host = Installation::after_loss_of_n3(&mut hosts, 3);
     let (old, new) = (shelf(&hosts, "first.img"), blank(&hosts, "new.img"));
     let refused = host.join(&hosts, &["--replace"], &[&new]);
-    assert_refused(&refused, "lose data of volume vm1");
+    assert_eq!(refused.error_code(), "would_lose_data", "{refused:?}");
+    assert_refused(&refused, "vm1");
     assert_refused(&refused, "--accept-data-loss");
     assert_eq!(hosts.state(1, 3), "down", "nothing was changed");
 

@@ -255,7 +255,7 @@ async fn volumes_are_encrypted_online_repaired_without_the_key_and_survive_its_r
     let refused = hosts.run(1, &encrypt);
     assert!(refused.code == 2 && refused.stderr.contains("n3: neither key_file nor"), "{refused:?}");
     assert_eq!(hosts.run(1, &["volume", "create", "new", "--size", "4MiB", "--encrypt"]).code, 2);
-    assert!(hosts.run(1, &["volume", "stat", "new"]).stderr.contains("does not exist"));
+    assert_eq!(hosts.run(1, &["volume", "stat", "new"]).error_code(), "not_found");
     add_setting(&hosts.dir(3), &format!("key_command = ['cat', {:?}]", key_file(&hosts, 3)));
 
     let (budget, ledger) = (Arc::new(AtomicU64::new(48 * MIB as u64)), Arc::clone(&ledgers[0].1));

@@ -134,7 +134,8 @@ mod soak {
         });
 
         let refused = hosts.run(1, &["node", "remove", "n4", "--yes"]);
-        assert!(refused.code == 2 && refused.stderr.contains("lose data of volume vm1"), "{refused:?}");
+        assert_eq!((refused.code, refused.error_code().as_str()), (2, "would_lose_data"), "{refused:?}");
+        assert!(refused.stderr.contains("vm1"), "{refused:?}");
         for node in ["n4", "n5"] {
             let removed = hosts.run(1, &["node", "remove", node, "--accept-data-loss"]);
             assert!(removed.code == 0 && removed.stderr.contains("lose data of volume vm1"), "{removed:?}");

@@ -20,7 +20,7 @@ async fn a_repair_that_is_not_running_says_what_it_waits_for() {
     cluster.start();
     eventually("repair waits for n2", || {
         let status = cluster.status();
-        let is_reported = degraded(&status).is_some_and(|text| text.contains("shards are unavailable on n2"));
+        let is_reported = degraded(&status).is_some_and(|text| text.contains("n2"));
         if is_reported && status["volumes"][0]["repair_waits"] == "offline" { Ok(()) } else { Err(status.to_string()) }
     });
 

@@ -45,10 +45,10 @@ async fn a_volume_outlives_the_host_that_serves_it() {
     assert_eq!(hosts.state(1, 2), "down");
     let health = hosts.run(3, &["health"]);
     assert!(health.code == 3 && health.stdout.contains("NODE_DOWN") && health.stdout.contains("n2"), "{health:?}");
-    let events = hosts.run(6, &["events"]).stdout;
-    let told = |kind: &str, what: &str| events.lines().any(|line| line.contains(kind) && line.contains(what));
-    assert!(told("node_state", "n2 was suspect and is down"), "{events}");
-    assert!(told("volume_served", "vm1 is served by n4"), "{events}");
+    let events = hosts.run(6, &["events"]).events();
+    assert!(events.iter().any(|it| it["subject"] == "n2" && it["change"] == "failed"), "{events:?}");
+    let mut served = events.iter().filter(|it| it["kind"] == "volume_served" && it["subject"] == "vm1");
+    assert!(served.any(|it| it["message"].to_string().contains("n4")), "{events:?}");
     drop(elsewhere);
     write_some(hosts.dir(4), "vm1", &ledger, &mut random, 3, 16 << 20).await;
 

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Child;
-use xsan_tests::{Cluster, Hosts, eventually, tools};
+use xsan_tests::{Cluster, Hosts, eventually, tools, wait};
 
 const MIB: usize = 1 << 20;
 
@@ -183,9 +183,9 @@ fn a_changed_image_fails_until_it_is_given_up() {
     cluster.ok(&words("job resume fetch"));
     problem(|| cluster.status(), "VOLUME_FETCH_WAITS", "has changed");
     assert!(cluster.run(&["volume", "source", "set", "vm", &raw]).stderr.contains("has changed"));
-    assert!(cluster.run(&words("volume source give-up vm")).stderr.contains("would become zeroes"));
+    assert_eq!(cluster.run(&words("volume source give-up vm")).error_code(), "would_lose_data");
     cluster.ok(&words("volume source give-up vm --accept-data-loss"));
-    assert!(cluster.run(&["job", "wait", text(&job)]).stderr.contains("was canceled"));
+    wait::for_canceled_job(|arguments| cluster.run(arguments), text(&job));
     assert!(io(&dir, "vm", &["read -P 20 1M 64k", "read -P 0 4M 60M"]));
     assert!(cluster.ok(&words("volume stat vm"))["suspect"].is_string());
 }
@@ -208,7 +208,7 @@ fn a_backup_that_is_pruned_during_its_instant_restore_is_restored_whole() {
     run(&cluster, &format!("backup prune NAS {} --yes", text(&backup)));
     assert!(io(&dir, "vm", &["write -P 20 1M 64k", "write -z 2M 64k", "flush"]));
     run(&cluster, "volume delete purged --yes --now");
-    assert!(cluster.run(&["job", "wait", text(&purged)]).stderr.contains("was canceled"));
+    wait::for_canceled_job(|arguments| cluster.run(arguments), text(&purged));
     let free = run(&cluster, "pool stat default")["free_bytes"].as_u64().expect("a number");
     run(&cluster, &format!("volume create hog --size {}MiB --space-reservation 100", (free >> 20) * 96 / 100));
     cluster.kill();

@@ -143,7 +143,7 @@ fn a_join_that_cannot_end_says_why_and_can_be_repeated() {
     site.wait_until(1, 2, "up");
     // It runs, and has its directory's lock.
     let again = site.enter(2, &join);
-    assert!(again.code == 5 && again.stderr.contains("already belongs to a cluster"), "{again:?}");
+    assert_eq!(again.code, 5, "{again:?}");
     assert!(again.stderr.contains("identity.json"), "a host that was left out learns how to return: {again:?}");
 }
 

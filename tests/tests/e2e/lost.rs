@@ -69,7 +69,7 @@ async fn a_block_whose_good_copy_is_away_is_not_called_lost() {
     hosts.kill(3);
     (1..=2).for_each(|node| damage(&hosts, node, &[7], &mut random));
     let refused = hosts.run(1, &["volume", "lost", "vm1", "--read"]);
-    assert!(refused.code != 0 && refused.stderr.contains("cannot determine which data"), "{refused:?}");
+    assert!(refused.error_code() == "unavailable" && refused.stderr.contains("vm1"), "{refused:?}");
     assert!(!refused.stderr.contains("device ") || refused.stderr.contains(" of node n"), "{refused:?}");
     hosts.restart(3);
     hosts.wait_until_whole(1);

@@ -147,11 +147,9 @@ async fn three_lost_nodes_make_io_wait_and_resume() {
     let reading = tokio::spawn(async move { reader.read(32 << 20, 16 << 20).await });
 
     eventually("status says why I/O waits", || {
-        let status = cluster.status();
-        let told = status["reasons"].as_array().is_some_and(|reasons| {
-            reasons.iter().any(|reason| reason.as_str().is_some_and(|reason| reason.contains("is blocked")))
-        });
-        if status["health"] == "stalled" && told { Ok(()) } else { Err(status.to_string()) }
+        let status = cluster.run(&["status"]);
+        let is_reported = status.has_problem("VOLUME_WAITS", "vm1", &[]) && status.json()["health"] == "stalled";
+        if is_reported { Ok(()) } else { Err(format!("{status:?}")) }
     });
     eventually("the owner reports that requests wait", || match cluster.status()["volumes"][0].take() {
         volume if volume["state"] == "waiting" => Ok(()),

@@ -97,7 +97,7 @@ async fn without_a_quorum_a_damaged_replica_keeps_its_files_and_names_the_recove
     hosts.restart(3);
     for at in [3, 1] {
         let problem = hosts.wait_for_problem(at, "REPLICA_DAMAGED", &[r#""severity":"warning""#]);
-        assert!(problem.contains("node n3") && problem.contains("xsan cluster recover"), "{problem}");
+        assert!(problem.contains(r#""subject":"n3""#) && problem.contains("xsan cluster recover"), "{problem}");
     }
     // The empty replica does not count as the vote that it replaces.
     hosts.wait_for_problem(1, "METADATA_SILENT", &[r#""severity":"error""#]);
@@ -159,15 +159,19 @@ async fn a_system_disk_that_fills_up_is_named_on_every_host() {
     let assert_named = |code, severity| {
         for at in 1..=3 {
             let problem = hosts.wait_for_problem(at, code, &[&format!(r#""severity":"{severity}""#)]);
-            assert!(problem.contains("node n3") && problem.contains(&name(&hosts.dir(3))), "at n{at}: {problem}");
+            assert!(
+                problem.contains(r#""subject":"n3""#) && problem.contains(&name(&hosts.dir(3))),
+                "at n{at}: {problem}"
+            );
         }
     };
     disk.fill(2 << 20);
     assert_named("SYSTEM_DISK_LOW", "warning");
-    disk.fill(0);
-    eventually("its vote is not counted on", || match hosts.run(1, &["what-if", "--lose", "n2"]).stdout {
-        outcome if outcome.contains("quorum") => Ok(()),
-        outcome => Err(outcome),
+    eventually("its vote is not counted on", || {
+        // The daemon may have freed a temporary file meanwhile.
+        disk.fill(0);
+        let outlook = hosts.run(1, &["what-if", "--lose", "n2"]);
+        if outlook.code == 3 && outlook.json()["quorum"] == false { Ok(()) } else { Err(format!("{outlook:?}")) }
     });
     // The log stops when its last page is full.
     for number in 0..32 {

@@ -58,7 +58,7 @@ async fn health_predicts_a_failed_start_and_a_bad_certificate_stops_only_https()
     std::fs::remove_file(dir.join("identity.json")).expect("removed");
     assert_reported(&hosts, "RESTART_BLOCKED", "xsan certificate rotate n2");
     let refused = hosts.run(1, &["node", "maintenance", "n2", "--for", "10m"]);
-    assert!(refused.code == 3 && refused.stdout.contains("identity.json is missing"), "{refused:?}");
+    assert!(refused.code == 3 && refused.stdout.contains("identity.json"), "{refused:?}");
     hosts.ok(1, &["node", "maintenance", "n2", "--end"]);
     hosts.ok(1, &["certificate", "rotate", "n2"]);
 

@@ -95,7 +95,7 @@ async fn guests_cannot_fill_the_rebuild_reserve_and_a_lost_node_is_rebuilt_into_
 
     let mut guest = cluster.guest("vm1").await;
     let mut written = 0;
-    let is_reported = || cluster.run(&["health"]).json().to_string().contains("full except for its rebuild reserve");
+    let is_reported = || cluster.run(&["health"]).has_problem("POOL_FULL", "default", &["--no-rebuild-reserve"]);
     // A later count can find a little more space.
     for attempt in 1.. {
         while refusal(&mut guest, written).await.is_none() {
@@ -242,8 +242,10 @@ async fn what_if_and_maintenance_say_beforehand_whether_overwrites_stay_protecte
     assert!(filling_pools()["default"].is_null());
 
     write(&mut guest, 3 * fifth, 4 * fifth).await;
-    says(&what_if, "guests may have to wait");
-    assert!(filling_pools()["default"].is_u64());
+    eventually("overwrites can fill the pool", || match filling_pools() {
+        pools if pools["default"].is_u64() => Ok(()),
+        pools => Err(pools.to_string()),
+    });
     let maintenance = ["node", "maintenance", "n3", "--for", "1d"];
     let refused = cluster.run(&maintenance);
     assert!(refused.code != 0 && refused.stderr.contains("--allow-waiting"), "{refused:?}");

@@ -67,8 +67,8 @@ async fn a_read_only_client_follows_its_volume_and_only_a_writer_locks_a_guest_o
     assert!(output.lines().map_while(Result::ok).any(|line| line.contains("read 4096/4096")), "qemu-io has exited");
     assert_eq!(late.read(0, 4096).await.expect("it follows again"), [3; 4096]);
     assert!(hosts.connect(1, "vm1").await.is_err());
-    let health = hosts.run(3, &["health"]).stdout;
-    assert!(health.contains("on node n1 is locked out of volume vm1, which is in use on node n2"), "{health}");
+    let health = hosts.run(3, &["health"]);
+    assert!(health.has_problem("VOLUME_LOCKED_OUT", "vm1", &["n2", "`xsan volume attach vm1` on n1"]), "{health:?}");
 
     // It exits when its input ends.
     rival.wait().expect("it ends");

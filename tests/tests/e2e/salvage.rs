@@ -122,7 +122,7 @@ async fn a_volume_whose_index_is_gone_is_salvaged_and_rolled_back() {
     let report = salvaged.json();
     assert!(report["lost"]["bytes"] == 0 && report["unconfirmed"]["ranges"] == all, "{report}");
     assert!(read(&hosts, "saved").await == image);
-    assert!(hosts.run(1, &["health"]).stdout.contains("salvaged from volume v"), "it is not suspect");
+    assert!(hosts.run(1, &["health"]).has_problem("VOLUME_SUSPECT", "saved", &[]), "it is not suspect");
 
     // The hosts were killed before they could record that the last client had left.
     hosts.ok(1, &["volume", "release", "v"]);

@@ -31,7 +31,7 @@ async fn hosts_start_in_any_order_after_a_cluster_shutdown_and_after_sigterm_to_
     }
     let _guest = write(&hosts, "vm1", 1).await;
     let refused = hosts.run(1, &["cluster", "shutdown", "--yes"]);
-    assert!(refused.code == 2 && format!("{refused:?}").contains("are using vm1"), "{refused:?}");
+    assert!(refused.code == 2 && refused.stderr.contains("vm1") && refused.stderr.contains("--force"), "{refused:?}");
     let nodes = ["n1", "n2", "n3"].map(|name| json!({"name": name, "result": "stopped"}));
     assert_eq!(
         hosts.ok(1, &["cluster", "shutdown", "--yes", "--force"]),

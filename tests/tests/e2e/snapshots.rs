@@ -132,7 +132,7 @@ async fn what_only_a_snapshot_needs_is_free_when_it_is_deleted() {
         }
     }
     let in_use = cluster.run(&["volume", "delete", "vm1", "--yes", "--with-snapshots"]);
-    assert!(in_use.code == INVALID && in_use.stderr.contains("in use"), "{in_use:?}");
+    assert!(in_use.code == INVALID && in_use.error_code() == "in_use", "{in_use:?}");
     assert_eq!(cluster.ok(&["snapshot", "list", "vm1"]).as_array().map(Vec::len), Some(1), "nothing was deleted");
     drop(guest);
     let held = || cluster.ok(&["snapshot", "list", "vm1"])[0]["frees_bytes"].as_u64().unwrap_or(0);

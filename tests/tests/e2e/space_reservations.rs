@@ -4,6 +4,7 @@ use serde_json::Value;
 use xsan_tests::{Cluster, Outcome, eventually};
 
 const MIB: u64 = 1 << 20;
+const NO_SPACE: i32 = 6;
 
 fn run(cluster: &Cluster, line: &str) -> Outcome {
     cluster.run(&line.split(' ').collect::<Vec<_>>())
@@ -20,7 +21,7 @@ fn reserved_mib(cluster: &Cluster, kind: &str, name: &str) -> u64 {
 fn assert_refused(cluster: &Cluster, line: &str) {
     let before = reserved_mib(cluster, "pool", "default");
     let refused = run(cluster, line);
-    assert!(refused.code != 0 && refused.stderr.contains("reservation does not fit"), "{line}: {refused:?}");
+    assert!(refused.code == NO_SPACE && refused.stderr.contains("reservation"), "{line}: {refused:?}");
     assert_eq!(reserved_mib(cluster, "pool", "default"), before, "{line}");
 }
 

@@ -211,7 +211,7 @@ async fn two_hosts_are_warned_that_either_one_stops_the_guests() {
         assert_eq!((outlook.code, &outlook.json()["quorum"]), (3, &json!(quorum)), "{outlook:?}");
     }
     hosts.kill(2);
-    problem(&hosts, "VOLUME_UNAVAILABLE", |message, _| message.contains("vm1 needs n2"));
+    problem(&hosts, "VOLUME_UNAVAILABLE", |message, _| message.contains("vm1") && message.contains("n2"));
     hosts.restart(2);
     compare(hosts.connect(1, "vm1").await.expect("served"), 4).await;
 }

@@ -22,7 +22,7 @@ async fn a_deleted_volume_comes_back_with_its_content_and_its_snapshots() {
     // Asked of another host than the one that serves it.
     let delete = ["volume", "delete", "vm1", "--yes", "--with-snapshots"];
     let refused = hosts.run(2, &delete);
-    assert!(refused.code == INVALID && refused.stderr.contains("in use"), "{refused:?}");
+    assert!(refused.code == INVALID && refused.error_code() == "in_use", "{refused:?}");
     assert_eq!(hosts.run(2, &delete[..4]).code, INVALID, "it has a snapshot");
     let deleted = hosts.ok(2, &[&delete[..], &["--force"]].concat());
     assert_eq!(deleted["kept_seconds"], 24 * 3600);

@@ -56,7 +56,7 @@ async fn a_volume_keeps_its_name_while_a_client_uses_it() {
     let mut guest = cluster.guest("a").await;
     guest.write(0, &[1; 4096], 0).await.expect("a write");
     let refused = cluster.run(&["volume", "rename", "a", "b"]);
-    assert!(refused.code == 2 && refused.stderr.contains("disconnect all clients"), "{refused:?}");
+    assert!(refused.code == 2 && refused.error_code() == "in_use", "{refused:?}");
     assert_eq!(guest.read(0, 4096).await.expect("it serves on"), vec![1; 4096]);
     guest.disconnect().await.expect("goodbye");
     eventually("nobody uses it any more", || match cluster.run(&["volume", "rename", "a", "b"]) {

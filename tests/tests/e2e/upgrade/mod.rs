@@ -47,8 +47,8 @@ fn feature_version(hosts: &Hosts, at: usize) -> (u64, bool) {
 /// Requires that a command is refused because of the hold, and that the error says how to end it.
 fn assert_held(hosts: &Hosts, at: usize, command: &[&str]) {
     let refused = hosts.run(at, command);
-    let explains = refused.stderr.contains("is held") && refused.stderr.contains("xsan cluster upgrade finalize");
-    assert!(refused.code == 2 && explains, "{command:?}: {refused:?}");
+    assert_eq!((refused.code, refused.error_code().as_str()), (2, "upgrade_required"), "{command:?}: {refused:?}");
+    assert!(refused.stderr.contains("xsan cluster upgrade finalize"), "{command:?}: {refused:?}");
 }
 
 /// Repeats a command while it fails as unavailable: a host on a loaded machine may report late.
