@@ -1,6 +1,6 @@
 //! Requests about backup schedules (docs/design/guest-backups.md#schedules).
 
-use super::handler::{Admin, Answer, Refusal, Routes, detached, done, found, require};
+use super::handler::{Admin, Answer, Routes, detached, done, found, require};
 use crate::pages::Page;
 use crate::paths::Path;
 use crate::{commit, jobs};
@@ -9,7 +9,9 @@ use axum::extract::Query;
 use raft_meta::MetaState;
 use xsan_api::PageQuery;
 use xsan_api::op;
-use xsan_api::{BackupRequested, BackupScheduleInfo, BackupScheduleSet, Caller, Done, Role, SetBackupSchedule};
+use xsan_api::{
+    ApiError, BackupRequested, BackupScheduleInfo, BackupScheduleSet, Caller, Done, Role, SetBackupSchedule,
+};
 use xsan_cluster::ClusterError;
 use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_scheduler::Scheduler;
@@ -26,7 +28,7 @@ pub(super) fn routes() -> Routes {
 }
 
 /// A backup opens its snapshots by name, so volumes that swap names at that moment could get each other's data.
-pub(super) fn check_rename(caller: &Caller, view: &MetaState, volume: VolumeId) -> Result<(), Refusal> {
+pub(super) fn check_rename(caller: &Caller, view: &MetaState, volume: VolumeId) -> Result<(), ApiError> {
     let is_read =
         view.backup_schedules.values().any(|it| it.running.is_some() && scheduled_volumes(view, it).contains(&volume));
     let role = if is_read || jobs::running(view).any(|(_, job)| job.work.backs_up(volume)) {

@@ -11,7 +11,7 @@ use xsan_cluster::report::Reports;
 use xsan_cluster::{ClusterError, Done, Events, Facts};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Mutex, Registry};
-use xsan_replication::{Replicator, Site};
+use xsan_replication::Replicator;
 use xsan_scheduler::Scheduler;
 use xsan_serving::Serving;
 use xsan_telemetry::Telemetry;
@@ -20,7 +20,7 @@ use xsan_types::{NodeId, VolumeId};
 /// How long a command or a status waits for the newest metadata.
 const CATCH_UP_FOR: Duration = Duration::from_secs(1);
 
-pub(crate) const ONLY_HOSTS: &str =
+const ONLY_HOSTS: &str =
     "`xsan dev` runs all nodes in one process; this command requires a cluster of hosts or `xsan dev --processes`";
 
 /// Finds a volume in the newest metadata.
@@ -136,10 +136,6 @@ pub(crate) fn host(daemon: &Daemon) -> Result<&Daemon, ClusterError> {
 impl dyn Cluster {
     pub(crate) fn telemetry(&self) -> Option<&Telemetry> {
         Some(&self.daemon().ok()?.telemetry)
-    }
-
-    pub(crate) fn site(&self) -> Option<&Site> {
-        Some(self.daemon().ok()?.replicator.site())
     }
 
     /// The node that this process is; `None` if it runs several.

@@ -8,10 +8,11 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use raft_meta::{MetaError, MetaState, Name, Pool, Transaction, Volume};
 use std::sync::Arc;
-use xsan_api::{ApiError, Caller, Done, Role};
+use xsan_api::{ApiError, Caller, Done};
 use xsan_cluster::error::ClusterError;
+pub(super) use xsan_https::guard::require;
 use xsan_https::routes::Argument;
-use xsan_https::{Unauthenticated, guard, response};
+use xsan_https::{Unauthenticated, response};
 use xsan_types::ErrorKind;
 
 /// What requests are answered from.
@@ -76,11 +77,6 @@ impl FromRequestParts<Admin> for Caller {
     async fn from_request_parts(parts: &mut Parts, _: &Admin) -> Result<Self, Response> {
         parts.extensions.get().cloned().ok_or_else(|| response::error((&Unauthenticated::MISSING).into()))
     }
-}
-
-/// Requires a higher role than that of the route. `action` begins with a verb in lower case.
-pub(super) fn require(caller: &Caller, role: Role, action: &str) -> Result<(), Refusal> {
-    guard::require(caller, role, action).map_err(Refusal)
 }
 
 impl<Q, B> Argument<Q, B> for Admin {}

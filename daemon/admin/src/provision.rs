@@ -129,6 +129,10 @@ pub(crate) struct NewVolume {
 }
 
 impl NewVolume {
+    pub fn new(creation: Creation, content: Content, labels: Labels) -> Self {
+        Self { creation, content, grants: Vec::new(), labels, backup: None }
+    }
+
     /// The volume as it would be, and the records to create with it.
     pub fn plan(&self, view: &MetaState) -> Result<(VolumeSummary, Transaction), ClusterError> {
         labels::check(&self.labels)?;

@@ -1,6 +1,6 @@
 //! Replication to a second site (docs/design/replication.md).
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, host};
 use crate::commit::{transact, transact_batch, transact_secret};
 use crate::handler::{Admin, Answer, Routes, done};
 use crate::paths::Path;
@@ -46,8 +46,7 @@ pub(super) fn routes() -> Routes {
 }
 
 pub(crate) fn site(admin: &Admin) -> Result<&Site, ClusterError> {
-    let site = admin.cluster.site().filter(|_| admin.cluster.own_node().is_some());
-    let site = site.ok_or_else(|| ClusterError::Invalid(crate::cluster::ONLY_HOSTS.into()))?;
+    let site = host(admin.cluster.daemon()?)?.replicator.site();
     xsan_cluster::witness::refuse(&admin.cluster.view(), admin.cluster.own_node())?;
     Ok(site)
 }
@@ -165,7 +164,7 @@ async fn test(
             let (snapshot, content) = (point.name.parse()?, Content::Clone(volume.id));
             let object = NewObject::Clone { volume: volume.id, snapshot, size: None, pool: None, policy: None };
             let creation = Creation { name: clone.parse()?, object, options: [].into() };
-            let new = NewVolume { creation, content, grants: Vec::new(), labels: Labels::default(), backup: None };
+            let new = NewVolume::new(creation, content, Labels::default());
             let (_, records) = new.plan(view)?;
             batch.push(new.creation);
             batch.push(records);

@@ -231,13 +231,8 @@ async fn restore(
     let mark = Some(Incomplete { token, operation: "restore".to_owned() });
     let creation =
         Creation { name, object: NewObject::Volume { pool, size, ack: None, policy, mark, address: None }, options };
-    let new = NewVolume {
-        creation,
-        content: provision::restored(&view, &caller, source.map(|it| it.id), backup.was_restricted),
-        grants: Vec::new(),
-        labels: request.labels,
-        backup: Some(backup.id.clone()),
-    };
+    let content = provision::restored(&view, &caller, source.map(|it| it.id), backup.was_restricted);
+    let new = NewVolume { backup: Some(backup.id.clone()), ..NewVolume::new(creation, content, request.labels) };
     new.plan(&view)?;
     options::check_supported(cluster, &new.creation.options).await?;
     cluster.serving().inspect(|serving| serving.expect_writer(token, None));

@@ -59,13 +59,7 @@ pub(crate) async fn create(admin: Admin, caller: Caller, request: CreateImport, 
         let content = backup.as_ref().map_or(Content::Empty, |backup| {
             provision::restored(&view, &caller, original.map(|it| it.id), backup.provenance.was_restricted)
         });
-        let new = NewVolume {
-            creation: Creation { name, object, options },
-            content,
-            grants: Vec::new(),
-            labels,
-            backup: None,
-        };
+        let new = NewVolume::new(Creation { name, object, options }, content, labels);
         new.plan(&view)?;
         options::check_supported(cluster, &new.creation.options).await?;
         let (node, hold) = (cluster.own_node(), cluster.env().random_u128());

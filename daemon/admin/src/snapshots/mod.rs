@@ -44,19 +44,16 @@ pub struct Wanted {
     pub name: Option<String>,
     /// Nobody can delete it for so long.
     pub locked_for_millis: u64,
+    pub labels: Labels,
 }
 
-/// Creates a snapshot of each of these volumes, of one instant and under one name, which it returns.
-pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -> Result<String, ClusterError> {
-    Ok(create_labeled(cluster, volumes, wanted, &Labels::default()).await?.name)
-}
-
-async fn create_labeled(
+/// Creates a snapshot of each of these volumes, of one instant and under one name.
+pub async fn create(
     cluster: &dyn Cluster,
     volumes: &[String],
     wanted: Wanted,
-    labels: &Labels,
 ) -> Result<CreatedSnapshot, ClusterError> {
+    let labels = &wanted.labels;
     crate::labels::check(labels)?;
     let (view, now) = (cluster.view(), cluster.time().millis);
     let known: BTreeSet<&String> = volumes.iter().collect();
@@ -169,7 +166,7 @@ async fn roll_back(cluster: &dyn Cluster, which: &Which) -> Result<String, Clust
     let wanted = Wanted { name: before, ..Wanted::default() };
     let before = create(cluster, std::slice::from_ref(&which.volume), wanted).await;
     // It also fails if the snapshot of the request is gone.
-    let before = before.or_else(|error| which.find(&cluster.view()).and(Err(error)))?;
+    let before = before.or_else(|error| which.find(&cluster.view()).and(Err(error)))?.name;
     // By its pin: the snapshot itself may be deleted meanwhile.
     let (pin, record) = view.snapshot_named(volume, name.as_str()).ok_or_else(|| which.unknown())?;
     cluster.catch_up().await;

@@ -1,6 +1,6 @@
 //! The routes of snapshots and clones.
 
-use crate::handler::{Admin, Answer, Refusal, Routes, detached, done, find_volume, invalid, require};
+use crate::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid, require};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume};
 use crate::snapshots::{self, Wanted, Which, list};
@@ -11,8 +11,8 @@ use raft_meta::{Command, Creation, NewObject, NewSchedule, Schedule, ScheduleId,
 use xsan_access::defaults::Content;
 use xsan_api::op;
 use xsan_api::{
-    Caller, ChangeSchedule, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role, RolledBack,
-    SetSchedule, Started, VolumeSummary,
+    ApiError, Caller, ChangeSchedule, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role,
+    RolledBack, SetSchedule, Started, VolumeSummary,
 };
 use xsan_cluster::zone::Zone;
 
@@ -35,7 +35,7 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// Nobody can shorten a lock.
-fn check_lock(caller: &Caller, seconds: u64) -> Result<(), Refusal> {
+fn check_lock(caller: &Caller, seconds: u64) -> Result<(), ApiError> {
     let role = if seconds > OPERATOR_LOCK_DAYS_MAX * 86_400 { Role::Admin } else { Role::Operator };
     require(caller, role, &format!("lock a snapshot for more than {OPERATOR_LOCK_DAYS_MAX} days"))
 }
@@ -52,8 +52,8 @@ async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateSnapshot
         return invalid("a snapshot requires at least one volume");
     }
     detached(admin.clone(), async move {
-        let wanted = Wanted { name, locked_for_millis: lock_seconds.saturating_mul(1000) };
-        Ok(Json(snapshots::create_labeled(&*admin.cluster, &volumes, wanted, &labels).await?))
+        let wanted = Wanted { name, locked_for_millis: lock_seconds.saturating_mul(1000), labels };
+        Ok(Json(snapshots::create(&*admin.cluster, &volumes, wanted).await?))
     })
     .await
 }
@@ -120,13 +120,7 @@ async fn make_clone(
     let policy = provision::policy(&view, &caller, request.policy.as_deref())?;
     let object = NewObject::Clone { volume, snapshot, size, pool, policy };
     let creation = Creation { name: request.name.parse()?, object, options: [].into() };
-    let new = NewVolume {
-        creation,
-        content: Content::Clone(volume),
-        grants: Vec::new(),
-        labels: request.labels,
-        backup: None,
-    };
+    let new = NewVolume::new(creation, Content::Clone(volume), request.labels);
     Ok(Json(new.create(&*admin.cluster).await?))
 }
 
