@@ -66,13 +66,6 @@ pub fn kept_at<T: Copy + Ord>(
     kept
 }
 
-/// As [`kept_in_order`], for items whose order is known only from their dates.
-pub fn kept<T: Copy + Ord>(schedule: &Schedule, mut made: Vec<(u64, T)>) -> BTreeSet<T> {
-    made.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
-    made.reverse();
-    kept_in_order(schedule, made)
-}
-
 /// The items that a schedule keeps: the newest, and the last ones of days and weeks. The dates only assign items to those periods.
 pub fn kept_in_order<T: Copy + Ord>(schedule: &Schedule, oldest_first: Vec<(u64, T)>) -> BTreeSet<T> {
     let newest_first = || oldest_first.iter().rev();

@@ -238,11 +238,7 @@ impl SilentNodes {
         self.since.iter_mut().filter(|(node, _)| is_reached(**node)).for_each(|(_, since)| *since = now);
     }
 
-    /// Whether a silent node may still serve its volumes.
-    pub fn may_serve(&self, now: Moment, node: &Node) -> bool {
-        self.keeps_volume(now, node, false)
-    }
-
+    /// Whether a silent node may still serve a volume.
     fn keeps_volume(&self, now: Moment, node: &Node, is_awaited: bool) -> bool {
         let is_up = matches!(node.state, NodeState::Up | NodeState::Suspect);
         let limit = if is_awaited && self.is_awaited { SILENT_IF_AWAITED_FOR } else { SILENT_FOR };
@@ -462,17 +458,20 @@ mod tests {
         for second in 0..100 {
             silence.learn(at(second), &silent);
             node.state = NodeState::Up;
-            assert!(silence.may_serve(at(second), &node), "its beats come");
+            assert!(silence.keeps_volume(at(second), &node, false), "its beats come");
             node.state = NodeState::Down;
-            assert_eq!(silence.may_serve(at(second), &node), second < 60, "after {second} s");
+            assert_eq!(silence.keeps_volume(at(second), &node, false), second < 60, "after {second} s");
             assert_eq!(silence.keeps_volume(at(second), &node, true), second < 1, "a write waits for {second} s");
         }
         let mut reports = Reports::default();
         reports.nodes.entry(NodeId(9)).or_default().links.running.insert(node.id);
         silence.hear(at(100), &reports);
-        assert!(silence.may_serve(at(159), &node) && silence.keeps_volume(at(100), &node, true), "a host reaches it");
+        assert!(
+            silence.keeps_volume(at(159), &node, false) && silence.keeps_volume(at(100), &node, true),
+            "a host reaches it"
+        );
         silence.learn(at(100), &BTreeSet::new());
-        assert!(!silence.may_serve(at(100), &node), "it answers, and says what it serves");
+        assert!(!silence.keeps_volume(at(100), &node, false), "it answers, and says what it serves");
     }
 
     #[test]
