@@ -8,7 +8,7 @@ use crate::zone::Zone;
 use raft_meta::{Name, Schedule, Snapshot};
 use std::collections::BTreeSet;
 
-/// Nobody is told of less.
+/// A run is late after this time plus a quarter of its interval.
 const LATE_SECONDS: u64 = 120;
 const DAY_MILLIS: u64 = 24 * 3600 * 1000;
 const WEEK_MILLIS: u64 = 7 * DAY_MILLIS;
@@ -29,9 +29,14 @@ pub fn due_in(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> u
 
 /// For how many seconds the next one is late. A volume that is being opened, and a checkpoint, take their time.
 pub fn late_by(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Option<u64> {
-    let newest = newest_millis(snapshots)?;
-    let late = (now_millis.saturating_sub(newest) / 1000).saturating_sub(schedule.every_seconds.into());
-    (late > LATE_SECONDS + u64::from(schedule.every_seconds) / 4).then_some(late)
+    let due_millis = newest_millis(snapshots)?.saturating_add(u64::from(schedule.every_seconds) * 1000);
+    overdue_seconds(due_millis, schedule.every_seconds, now_millis)
+}
+
+/// The seconds since `due_millis`, if that is too long for this interval.
+pub fn overdue_seconds(due_millis: u64, every_seconds: u32, now_millis: u64) -> Option<u64> {
+    let overdue = now_millis.saturating_sub(due_millis) / 1000;
+    (overdue > LATE_SECONDS + u64::from(every_seconds) / 4).then_some(overdue)
 }
 
 /// The unlocked snapshots that a schedule no longer keeps. Its days and weeks are those of `zone`.

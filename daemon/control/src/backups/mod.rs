@@ -25,8 +25,6 @@ const ATTEMPTS_PER_NODE: usize = 4;
 /// The delay after the first failure. It doubles with each further one.
 const RETRY_SECONDS: u64 = 10;
 const RETRY_SECONDS_MAX: u64 = 3600;
-/// A run is late after this time plus a quarter of its interval.
-const LATE_SECONDS: u64 = 120;
 /// The longest sleep while a schedule exists, because the wall clock may jump.
 const WAKE_MILLIS: u64 = 60_000;
 
@@ -107,12 +105,6 @@ fn retry_millis(attempt: BackupAttempt, seconds: u32, failures: u32, every_secon
     }
     let delay = (RETRY_SECONDS << (failures - 1).min(16)).min(RETRY_SECONDS_MAX).min(every_seconds.into());
     ended.saturating_add(delay * 1000)
-}
-
-/// The seconds since `due_millis`, if that is too long for this interval.
-fn overdue_seconds(due_millis: u64, every_seconds: u32, now_millis: u64) -> Option<u64> {
-    let overdue = now_millis.saturating_sub(due_millis) / 1000;
-    (overdue > LATE_SECONDS + u64::from(every_seconds) / 4).then_some(overdue)
 }
 
 /// Whether a schedule has anything to back up.

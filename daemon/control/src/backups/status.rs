@@ -1,8 +1,6 @@
 //! What users see of backup schedules: their status, jobs, health problems and events.
 
-use super::{
-    NoNode, choose_node, due_millis, has_work, live_attempt, overdue_seconds, series, skip_reason, start_millis,
-};
+use super::{NoNode, choose_node, due_millis, has_work, live_attempt, series, skip_reason, start_millis};
 use super::{guests, verification};
 use raft_meta::{BackupAttempt, BackupFailure, BackupSchedule, MetaState, Name};
 use xsan_api::text::{in_words, time_of};
@@ -14,6 +12,7 @@ use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::{AllGuests, scheduled_volumes};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::Facts;
+use xsan_cluster::schedule::overdue_seconds;
 use xsan_types::format_bytes;
 
 const NODES_REMOVED: &str = "all of its nodes were removed";

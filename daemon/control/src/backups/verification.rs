@@ -2,7 +2,7 @@
 //! runs, and what users see of it.
 
 use super::status::{failed_run, run, transfer};
-use super::{Step, WAKE_MILLIS, after_failure, is_live, live_attempt, overdue_seconds, usable_nodes};
+use super::{Step, WAKE_MILLIS, after_failure, is_live, live_attempt, usable_nodes};
 use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Transaction};
 use std::time::Duration;
 use xsan_api::text::{counted, in_words, time_of};
@@ -14,6 +14,7 @@ use xsan_cluster::ClusterError;
 use xsan_cluster::backup_tasks::{Pass, Verification};
 use xsan_cluster::clock::FUTURE_MILLIS_MAX;
 use xsan_cluster::report::Facts;
+use xsan_cluster::schedule::overdue_seconds;
 use xsan_types::{NodeId, VolumeId};
 
 /// The interval of a new schedule.
