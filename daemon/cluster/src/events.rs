@@ -12,15 +12,10 @@ const EVENTS_MAX: usize = 1000;
 pub const HISTORY_MAX: usize = 10_000;
 
 /// The events of a process.
+#[derive(Default)]
 pub struct Events {
     known: Mutex<VecDeque<Event>>,
     newest: watch::Sender<u64>,
-}
-
-impl Default for Events {
-    fn default() -> Self {
-        Self { known: Mutex::default(), newest: watch::Sender::new(0) }
-    }
 }
 
 impl Events {

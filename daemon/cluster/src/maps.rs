@@ -66,7 +66,7 @@ impl Maps {
         let statuses = self.statuses.lock();
         let absent = self.absent.lock();
         let mut tracker = self.tracker.lock();
-        if view.epoch < tracker.revisions().epoch {
+        if view.epoch < tracker.revisions.epoch {
             return None;
         }
         let is_short = |device| statuses.get(device).is_some_and(|status| status.need() > 0.0 || !status.has_room());
@@ -76,7 +76,7 @@ impl Maps {
             has_failed: statuses.get(&device).is_some_and(|status| status.failed),
             incarnation: statuses.get(&device).map(|status| status.incarnation),
         });
-        Some(Arc::clone(tracker.revisions()))
+        Some(Arc::clone(&tracker.revisions))
     }
 
     /// The map of one pool.
@@ -100,7 +100,7 @@ impl Maps {
             devices.insert(device.id, seen);
         }
         let table = pool.places().positions.clone();
-        let revisions = Arc::clone(self.tracker.lock().revisions());
+        let revisions = Arc::clone(&self.tracker.lock().revisions);
         let (Classes { data, journal }, ids) = (view.classes_of(pool.id), || view.devices.keys().copied());
         let zone_of = |node| view.node(node).and_then(|node| node.zone.as_ref());
         let own_zone = self.peers.own().and_then(zone_of);

@@ -23,7 +23,7 @@ pub enum Condition {
     Whole,
     /// Nobody has looked since something happened that matters.
     Unchecked,
-    /// These devices lack parts of it. None are named before its owner has asked them, or by an older release.
+    /// These devices lack parts of it. None are named before its owner has asked them.
     Lacks(BTreeSet<DeviceId>),
     /// It could not be taken over, or a part of it is lost.
     Closed(Fault),
@@ -185,11 +185,6 @@ impl<'a> Known<'a> {
         self.damaged.get(&volume.id).cloned().unwrap_or_default()
     }
 
-    /// Devices that lacked parts of a volume by the newest finding, however old that is.
-    pub fn last_lacked(&self, volume: &Volume) -> BTreeSet<DeviceId> {
-        self.newest(volume).map(|newest| newest.lacks.clone()).unwrap_or_default()
-    }
-
     /// The finding that says which shards a volume lacks, if its condition is [`Condition::Lacks`].
     pub fn finding(&self, volume: &Volume) -> Option<&'a Finding> {
         if self.is_served(volume) { self.of_owner(volume) } else { self.final_report(volume) }
@@ -268,7 +263,7 @@ impl<'a> Known<'a> {
         volumes.map(|volume| self.space(volume)).sum()
     }
 
-    /// What a volume needs of its pool. For the report of an older release, that is an estimate.
+    /// What a volume needs of its pool. For a finding that an older release has saved, that is an estimate.
     pub fn account(&self, volume: &Volume) -> Option<Account> {
         let space = self.space(volume)?;
         let mut account = space.account.unwrap_or_else(|| {
@@ -348,7 +343,7 @@ impl<'a> Known<'a> {
                 let mut before = self.reported(volume).filter(|f| f.is_last && f.generation.next() == own.generation);
                 before.find_map(|before| self.lacks(volume, before)).map(|lacks| &lacks | &own.lacks)
             }),
-            // It is served by an older release.
+            // The report lacks the finding of its owner.
             None => {
                 let is_asked = !served.engine.unchecked && served.engine.checked_epoch >= self.view.epoch.0;
                 is_asked.then(BTreeSet::new)
@@ -428,7 +423,7 @@ fn most_in(one: &PgTable, other: &PgTable, devices: &BTreeSet<DeviceId>) -> usiz
 pub fn likely_survives(view: &MetaState, known: &Known<'_>, volume: &Volume) -> usize {
     let Some(pool) = view.pools.get(&volume.pool) else { return 0 };
     let away = view.devices.keys().copied().filter(|device| !known.is_present(*device));
-    let without = away.chain(known.last_lacked(volume)).collect();
+    let without = away.chain(known.newest(volume).into_iter().flat_map(|newest| &newest.lacks).copied()).collect();
     pool.scheme.tolerates().saturating_sub(most_in(&pool.table, pool.places(), &without))
 }
 

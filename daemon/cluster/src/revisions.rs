@@ -45,14 +45,10 @@ impl Device {
 pub(crate) struct Tracker {
     devices: BTreeMap<DeviceId, Device>,
     own_state: Option<NodeState>,
-    revisions: Arc<Revisions>,
+    pub revisions: Arc<Revisions>,
 }
 
 impl Tracker {
-    pub fn revisions(&self) -> &Arc<Revisions> {
-        &self.revisions
-    }
-
     /// Takes in the current state. `view` must be no older than in the last call.
     pub fn update(
         &mut self,
@@ -148,7 +144,7 @@ mod tests {
         tracker.update(&state, Some(NodeId(1)), true, observe);
         commands.iter().for_each(|command| drop(state.apply(command).expect("applied")));
         tracker.update(&state, Some(NodeId(1)), true, observe);
-        let now = tracker.revisions();
+        let now = &tracker.revisions;
         let devices = now.devices.iter().filter(|(_, it)| it.changed_at == 2).map(|(id, _)| id.0);
         (devices.collect(), now.groups[&PoolId(1)].iter().filter(|it| it.changed_in == state.epoch).count())
     }

@@ -62,7 +62,7 @@ impl Entry {
 pub struct ReportCache(Mutex<BTreeMap<NodeId, Entry>>);
 
 impl ReportCache {
-    /// A heartbeat of the process `instance` has arrived. Those of older releases have no version.
+    /// A heartbeat of the process `instance` has arrived. The last one of a stopping host has no version.
     pub fn heard(&self, node: NodeId, instance: u64, version: Option<ReportVersion>, at: Moment) {
         let mut entries = self.0.lock();
         let fetched = entries.remove(&node).and_then(|entry| entry.fetched);
@@ -157,6 +157,10 @@ mod tests {
         assert!(is_fetched(Detail::Devices, 0), "the host has restarted");
         assert!(is_fetched(Detail::Devices, 1), "its heartbeats have stopped");
         cache.heard(NODE, 3, None, at(0));
-        assert_eq!([is_fetched(Detail::All, 0), is_fetched(Detail::All, 0)], [true; 2], "an older release");
+        assert_eq!(
+            [is_fetched(Detail::All, 0), is_fetched(Detail::All, 0)],
+            [true; 2],
+            "a heartbeat without a version"
+        );
     }
 }

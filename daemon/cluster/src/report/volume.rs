@@ -313,14 +313,9 @@ pub fn volume_report(status: &VolumeStatus, clients: usize) -> VolumeReport {
         reason,
         size: status.size,
         clients,
-        is_idle_repair: false,
         space: Some(space(status)),
         engine: engine_status(status),
-        latency_us: GuestLatency::default(),
-        reservation_missed: false,
-        exceeds_quota: false,
-        is_refused: false,
-        home_move: None,
+        ..VolumeReport::default()
     }
 }
 
