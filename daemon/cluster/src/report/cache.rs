@@ -157,10 +157,6 @@ mod tests {
         assert!(is_fetched(Detail::Devices, 0), "the host has restarted");
         assert!(is_fetched(Detail::Devices, 1), "its heartbeats have stopped");
         cache.heard(NODE, 3, None, at(0));
-        assert_eq!(
-            [is_fetched(Detail::All, 0), is_fetched(Detail::All, 0)],
-            [true; 2],
-            "a heartbeat without a version"
-        );
+        assert_eq!([is_fetched(Detail::All, 0), is_fetched(Detail::All, 0)], [true; 2], "no version");
     }
 }
