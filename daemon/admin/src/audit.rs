@@ -1,6 +1,6 @@
 //! Records requests in the audit log, and serves that log and the history of events (docs/design/security.md#audit-log).
 
-use crate::handler::{Admin, Answer};
+use crate::handler::{Admin, Answer, Routes};
 use crate::pages::check_limit;
 use axum::Json;
 use axum::body::Body;
@@ -22,7 +22,11 @@ use xsan_https::routes::admit;
 use xsan_https::{Unauthenticated, response};
 use xsan_types::{ErrorKind, VolumeId};
 
-pub(super) async fn audit(admin: Admin, Query(query): Query<AuditQuery>) -> Answer<AuditPage> {
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::search_audit_log(), audit).serve(op::search_events(), events)
+}
+
+async fn audit(admin: Admin, Query(query): Query<AuditQuery>) -> Answer<AuditPage> {
     check_limit(query.limit)?;
     let page = admin.cluster.daemon()?.logs.audit.page(&query).await;
     let summary = |request: &String| {
@@ -32,7 +36,7 @@ pub(super) async fn audit(admin: Admin, Query(query): Query<AuditQuery>) -> Answ
     Ok(Json(AuditPage { summaries, ..page }))
 }
 
-pub(super) async fn events(admin: Admin, Query(query): Query<EventQuery>) -> Answer<EventPage> {
+async fn events(admin: Admin, Query(query): Query<EventQuery>) -> Answer<EventPage> {
     check_limit(query.limit)?;
     Ok(Json(history::page(admin.cluster.events(), &query)))
 }

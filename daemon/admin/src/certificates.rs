@@ -1,9 +1,10 @@
 //! Requests and lists rotations of node certificates (docs/design/security.md#node-certificates). Each node carries out its own.
 
-use crate::handler::{Admin, Answer, invalid};
+use crate::handler::{Admin, Answer, Routes, invalid};
 use axum::Json;
 use raft_meta::{MetaError, MetaState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
+use xsan_api::op;
 use xsan_api::{NodeCertificateInfo, RotateCertificates};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::answers;
@@ -40,6 +41,10 @@ impl Generations {
     }
 }
 
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::list_certificates(), list).serve(op::rotate_certificates(), rotate)
+}
+
 const NO_CERTIFICATES: &str = "`xsan dev` runs all nodes in one process, so they have no certificates";
 
 fn authority(view: &MetaState) -> Result<&str, ClusterError> {
@@ -62,12 +67,12 @@ fn describe(view: &MetaState, nodes: impl IntoIterator<Item = NodeId>) -> Answer
     Ok(Json(all))
 }
 
-pub(super) async fn list(admin: Admin) -> Answer<Vec<NodeCertificateInfo>> {
+async fn list(admin: Admin) -> Answer<Vec<NodeCertificateInfo>> {
     let view = admin.current_view().await;
     describe(&view, view.hosts.nodes.keys().copied())
 }
 
-pub(super) async fn rotate(admin: Admin, Json(request): Json<RotateCertificates>) -> Answer<Vec<NodeCertificateInfo>> {
+async fn rotate(admin: Admin, Json(request): Json<RotateCertificates>) -> Answer<Vec<NodeCertificateInfo>> {
     if request.all != request.nodes.is_empty() {
         return invalid("specify either the names of nodes or all nodes");
     }

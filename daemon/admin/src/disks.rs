@@ -1,7 +1,7 @@
 //! The disks of any host. Only that host can open them, so the request is passed on.
 
 use crate::cluster::{Cluster, host};
-use crate::handler::{Admin, Answer, invalid};
+use crate::handler::{Admin, Answer, Routes, invalid};
 use crate::nodes::find_node;
 use crate::paths::Path;
 use axum::Json;
@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_api::op;
 use xsan_api::{ApiError, HostDisk};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::{answers, node_name};
@@ -19,6 +20,10 @@ use xsan_types::{DeviceId, ErrorKind, NodeId};
 /// A scan gives each disk 15 s.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 const ADD_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::list_disks(), scan)
+}
 
 /// Asks a host for its block devices.
 #[derive(Serialize, Deserialize)]
@@ -87,7 +92,7 @@ fn no_response(view: &MetaState, node: NodeId) -> ApiError {
     ApiError::new(ErrorKind::Unavailable, message, "check `xsan device list`, and try again when the node is up")
 }
 
-pub(super) async fn scan(admin: Admin, Path(name): Path<String>) -> Answer<Vec<HostDisk>> {
+async fn scan(admin: Admin, Path(name): Path<String>) -> Answer<Vec<HostDisk>> {
     let (cluster, node) = (&*admin.cluster, find_node(&admin, &name)?);
     Ok(Json(match cluster.own_node() {
         None => return invalid("the nodes of this cluster share one process, and have no disks of their own"),

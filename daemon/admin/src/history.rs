@@ -1,12 +1,17 @@
 //! Ends the wait for hosts that may have a newer history of the metadata (docs/design/history.md).
 
-use crate::handler::{Admin, Answer};
+use crate::handler::{Admin, Answer, Routes};
 use axum::Json;
 use std::collections::BTreeSet;
 use xsan_api::ConfirmedHistory;
+use xsan_api::op;
 use xsan_cluster::maps::node_name;
 
-pub(super) async fn confirm(admin: Admin) -> Answer<ConfirmedHistory> {
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::confirm_history(), confirm)
+}
+
+async fn confirm(admin: Admin) -> Answer<ConfirmedHistory> {
     let facts = admin.cluster.facts().await;
     let doubting = || facts.reports().filter(|report| !report.unmet.is_empty());
     if let (Some(until), Some(serving)) = (doubting().map(|report| report.missed_at).max(), admin.cluster.serving()) {

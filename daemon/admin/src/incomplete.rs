@@ -1,14 +1,19 @@
 //! The mark of incomplete volumes (docs/design/ownership.md#incomplete-volumes).
 
-use super::handler::{Admin, Answer, find_volume, invalid};
+use super::handler::{Admin, Answer, Routes, find_volume, invalid};
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::{Incomplete, IncompleteCommand, MetaState};
+use xsan_api::op;
 use xsan_api::{Done, MarkComplete, MarkIncomplete, command};
 use xsan_cluster::error::ClusterError;
 use xsan_types::VolumeId;
 
 const OPERATION_BYTES_MAX: usize = 32;
+
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::mark_incomplete(), mark).serve(op::mark_complete(), clear)
+}
 
 /// The requested mark, whose writer is expected from now on.
 pub(super) fn requested(admin: &Admin, asked: MarkIncomplete) -> Result<Incomplete, ClusterError> {
@@ -30,14 +35,14 @@ fn expect_writer(admin: &Admin, token: u64, process: Option<&str>) {
     }
 }
 
-pub(super) async fn mark(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkIncomplete>) -> Answer<Done> {
+async fn mark(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkIncomplete>) -> Answer<Done> {
     let (volume, replaces) = (find_volume(&admin.cluster.view(), &name)?.id, request.replaces);
     xsan_cluster::replicas::refuse(&admin.cluster.view(), volume)?;
     let mark = requested(&admin, request)?;
     admin.apply(IncompleteCommand::Mark { volume, mark, replaces }.into()).await
 }
 
-pub(super) async fn clear(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkComplete>) -> Answer<Done> {
+async fn clear(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkComplete>) -> Answer<Done> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     // A status that has read the metadata before this change may ask for the writer after it has exited.
     expect_writer(&admin, request.token, None);

@@ -1,25 +1,30 @@
 //! The cluster key (docs/design/security.md#keys). No route reads or sets a key, or names its source.
 
 use crate::cluster::Cluster;
-use crate::handler::{Admin, Answer, done, find_volume};
+use crate::handler::{Admin, Answer, Routes, done, find_volume};
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::options::{Changes, ENCRYPT, POLICY_ENCRYPT, POOL_ENCRYPT, Target};
 use raft_meta::{MetaState, Volume};
+use xsan_api::op;
 use xsan_api::{Done, HealthCode, KeyRotation, KeyStatus, RotateKey, Severity};
 use xsan_cluster::ClusterError;
 
-pub(super) async fn status(admin: Admin) -> Answer<KeyStatus> {
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::key_status(), status).serve(op::rotate_key(), rotate).serve(op::check_volume_key(), check)
+}
+
+async fn status(admin: Admin) -> Answer<KeyStatus> {
     admin.cluster.catch_up().await;
     Ok(Json(admin.serving()?.keys().status().await?))
 }
 
-pub(super) async fn check(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+async fn check(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     done(admin.serving()?.keys().check(volume).await)
 }
 
-pub(super) async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotation> {
+async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotation> {
     let to = request.key_id.map(|id| id.parse()).transpose().map_err(|why: &str| ClusterError::Invalid(why.into()))?;
     Ok(Json(admin.serving()?.keys().rotate(to).await?))
 }

@@ -1,10 +1,11 @@
 //! Where a volume's data lies, and where clients can open it.
 
-use crate::handler::{Admin, Answer, find_volume};
+use crate::handler::{Admin, Answer, Routes, find_volume};
 use crate::paths::Path;
 use axum::Json;
 use futures::future::join_all;
 use std::time::Duration;
+use xsan_api::op;
 use xsan_api::{DataLocation, Endpoint, NBD_PORT};
 use xsan_cluster::PoolAccess;
 use xsan_cluster::maps::node_name;
@@ -12,7 +13,11 @@ use xsan_cluster::maps::node_name;
 /// How long each device may list shards.
 const COUNT_FOR: Duration = Duration::from_secs(1);
 
-pub(super) async fn locations(admin: Admin, Path(name): Path<String>) -> Answer<Vec<DataLocation>> {
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::list_locations(), locations).serve(op::list_endpoints(), endpoints)
+}
+
+async fn locations(admin: Admin, Path(name): Path<String>) -> Answer<Vec<DataLocation>> {
     let (view, env) = (&admin.cluster.view(), admin.cluster.env());
     let volume = find_volume(view, &name)?;
     let pool = &PoolAccess::pool(admin.serving()?.volumes(), volume.pool);
@@ -43,7 +48,7 @@ pub(super) async fn locations(admin: Admin, Path(name): Path<String>) -> Answer<
 }
 
 /// The service address if there is one, and otherwise the NBD ports of the nodes that respond.
-pub(super) async fn endpoints(admin: Admin, Path(name): Path<String>) -> Answer<Vec<Endpoint>> {
+async fn endpoints(admin: Admin, Path(name): Path<String>) -> Answer<Vec<Endpoint>> {
     let facts = admin.cluster.facts_of(&|view| Some(view.volume_named(&name)?.id)).await;
     let view = &facts.view;
     if let Some(record) = view.addresses.get(&find_volume(view, &name)?.id) {

@@ -1,7 +1,7 @@
 //! The metrics for Prometheus. It scrapes every process, so each reports only what it counts itself, and the metadata leader
 //! reports what concerns the whole cluster.
 
-use super::handler::Admin;
+use super::handler::{Admin, Routes};
 use super::status::cluster_status;
 use crate::cluster::Cluster;
 use axum::Router;
@@ -10,6 +10,7 @@ use axum::routing::get;
 use raft_meta::{MetaState, NodeState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use xsan_api::op;
 use xsan_api::{ClusterStatus, JobStatus, Problem};
 use xsan_cluster::report::Reports;
 use xsan_cluster::report::{DeviceReport, VolumeReport};
@@ -23,7 +24,11 @@ use xsan_types::{NodeId, VolumeId};
 const JOBS: [&str; 11] =
     ["move", "rebuild", "change-pool", "flatten", "encrypt", "recall", "check", "repair", "scrub", "clean", "backup"];
 
-pub(super) async fn metrics(admin: Admin) -> ([(HeaderName, &'static str); 2], String) {
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::metrics(), metrics)
+}
+
+async fn metrics(admin: Admin) -> ([(HeaderName, &'static str); 2], String) {
     // So that nobody keeps a connection who asks every few seconds.
     let headers = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8"), (CONNECTION, "close")];
     (headers, text(&*admin.cluster).await)

@@ -1,6 +1,6 @@
 //! Options of volumes, pools and policies (docs/design/metadata.md#options). Every route that changes an option goes through [`set`].
 
-use super::handler::{Admin, Answer, find_policy, find_pool, find_volume, invalid, require};
+use super::handler::{Admin, Answer, Routes, find_policy, find_pool, find_volume, invalid, require};
 use crate::cluster::Cluster;
 use crate::commit;
 use crate::paths::Path;
@@ -10,9 +10,14 @@ use raft_meta::options::{
 };
 use raft_meta::{Command, MetaState};
 use serde_json::Value;
+use xsan_api::op;
 use xsan_api::{Caller, OptionInfo, Role, SetOptions};
 use xsan_cluster::error::ClusterError;
 use xsan_types::BLOCK_BYTES;
+
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::list_options(), list).serve(op::set_options(), change)
+}
 
 pub(super) fn find_target(view: &MetaState, scope: Scope, name: &str) -> Result<Target, ClusterError> {
     Ok(match scope {
@@ -22,7 +27,7 @@ pub(super) fn find_target(view: &MetaState, scope: Scope, name: &str) -> Result<
     })
 }
 
-pub(super) async fn list(admin: Admin, Path((scope, name)): Path<(Scope, String)>) -> Answer<Vec<OptionInfo>> {
+async fn list(admin: Admin, Path((scope, name)): Path<(Scope, String)>) -> Answer<Vec<OptionInfo>> {
     let view = admin.current_view().await;
     let target = find_target(&view, scope, &name)?;
     let info = |option: &Definition| {
@@ -39,7 +44,7 @@ pub(super) async fn list(admin: Admin, Path((scope, name)): Path<(Scope, String)
     Ok(Json(scope.options().map(info).collect()))
 }
 
-pub(super) async fn change(
+async fn change(
     admin: Admin,
     caller: Caller,
     path: Path<(Scope, String)>,

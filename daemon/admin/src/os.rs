@@ -1,12 +1,17 @@
 //! The support bundle of this host. A child process collects it, so that reading and compressing logs delays no heartbeat.
 #![allow(clippy::disallowed_methods, reason = "it needs a real machine")]
 
-use crate::handler::{Admin, Refusal, invalid};
+use crate::handler::{Admin, Refusal, Routes, invalid};
 use axum::body::Bytes;
 use std::process::Stdio;
+use xsan_api::op;
 use xsan_cluster::ClusterError;
 
-pub(super) async fn support_bundle(admin: Admin) -> Result<Bytes, Refusal> {
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::support_bundle(), support_bundle)
+}
+
+async fn support_bundle(admin: Admin) -> Result<Bytes, Refusal> {
     let socket = admin.cluster.facts_of(&|_| None).await.dir.join("admin.sock");
     if admin.serving().is_err() || !socket.exists() {
         return invalid("this process has no admin socket");

@@ -1,9 +1,8 @@
-//! The HTTP servers of the admin API. Each resource declares its own routes, unless it has very few.
+//! The HTTP servers of the admin API. Each resource declares its own routes.
 
 pub use crate::handler::Admin;
 use crate::handler::{Answer, Routes};
 use crate::{access, api_tokens, audit, backup_schedules, certificates, devices, incomplete, keys, metrics, nodes};
-use crate::{disks, history, locations, os, shutdown, sources};
 use crate::{options, policies, pools, salvage, snapshots, status, telemetry, tiers, trash, upgrade, volumes};
 use axum::body::Body;
 use axum::extract::Request;
@@ -83,32 +82,6 @@ async fn serve_openapi(_: Admin) -> Answer<serde_json::Map<String, Value>> {
 fn routes() -> Routes {
     Routes::new()
         .serve(op::openapi(), serve_openapi)
-        .serve(op::search_audit_log(), audit::audit)
-        .serve(op::search_events(), audit::events)
-        .serve(op::list_certificates(), certificates::list)
-        .serve(op::rotate_certificates(), certificates::rotate)
-        .serve(op::list_disks(), disks::scan)
-        .serve(op::confirm_history(), history::confirm)
-        .serve(op::mark_incomplete(), incomplete::mark)
-        .serve(op::mark_complete(), incomplete::clear)
-        .serve(op::key_status(), keys::status)
-        .serve(op::rotate_key(), keys::rotate)
-        .serve(op::check_volume_key(), keys::check)
-        .serve(op::list_locations(), locations::locations)
-        .serve(op::list_endpoints(), locations::endpoints)
-        .serve(op::metrics(), metrics::metrics)
-        .serve(op::list_options(), options::list)
-        .serve(op::set_options(), options::change)
-        .serve(op::support_bundle(), os::support_bundle)
-        .serve(op::shut_down(), shutdown::shut_down)
-        .serve(op::import_volume(), sources::import)
-        .serve(op::move_source(), sources::relocate)
-        .serve(op::give_up_source(), sources::give_up)
-        .serve(op::list_tiers(), tiers::list)
-        .serve(op::set_tier(), tiers::change)
-        .serve(op::upgrade_status(), upgrade::show)
-        .serve(op::hold_upgrade(), upgrade::hold)
-        .serve(op::finalize_upgrade(), upgrade::finalize)
         .merge(crate::objects::routes())
         .merge(crate::labels::routes())
         .merge(crate::tenants::routes())
@@ -116,19 +89,33 @@ fn routes() -> Routes {
         .merge(crate::job_routes::routes())
         .merge(crate::notifications::routes())
         .merge(crate::replication::routes())
+        .merge(crate::disks::routes())
+        .merge(crate::locations::routes())
+        .merge(crate::os::routes())
         .merge(status::routes())
         .merge(nodes::routes())
+        .merge(crate::shutdown::routes())
+        .merge(crate::history::routes())
         .merge(devices::routes())
         .merge(pools::routes())
         .merge(crate::classes::routes())
+        .merge(tiers::routes())
         .merge(backup_schedules::routes())
         .merge(volumes::routes())
         .merge(trash::routes())
         .merge(snapshots::routes::routes())
         .merge(salvage::routes())
+        .merge(incomplete::routes())
+        .merge(crate::sources::routes())
         .merge(policies::routes())
+        .merge(options::routes())
+        .merge(metrics::routes())
         .merge(api_tokens::routes())
         .merge(access::routes())
+        .merge(audit::routes())
+        .merge(certificates::routes())
+        .merge(keys::routes())
+        .merge(upgrade::routes())
         .merge(telemetry::routes())
 }
 

@@ -1,12 +1,13 @@
 //! Leads all hosts through a shutdown of the cluster (docs/design/hosts.md#shutting-down-a-cluster).
 
 use crate::cluster::Cluster;
-use crate::handler::{Admin, Answer, detached, invalid};
+use crate::handler::{Admin, Answer, Routes, detached, invalid};
 use axum::Json;
 use futures::future::join_all;
 use raft_meta::{Batch, Command, Node};
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_api::op;
 use xsan_api::text::names;
 use xsan_api::{ShutDown, ShutdownReport, StopResult, StoppedNode};
 use xsan_cluster::maps::answers;
@@ -25,7 +26,11 @@ const SILENT_FOR: Duration = Duration::from_secs(5);
 /// The daemons outlive the request by this long, so that its result reaches the audit log and the caller.
 const EXIT_AFTER: Duration = Duration::from_secs(1);
 
-pub(super) async fn shut_down(admin: Admin, Json(request): Json<ShutDown>) -> Answer<ShutdownReport> {
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::shut_down(), shut_down)
+}
+
+async fn shut_down(admin: Admin, Json(request): Json<ShutDown>) -> Answer<ShutdownReport> {
     if admin.cluster.own_node().is_none() {
         return invalid("`xsan dev` runs all nodes in one process; stop it with SIGTERM or Ctrl-C");
     }

@@ -2,7 +2,7 @@
 
 use crate::backup_schedules::scheduler;
 use crate::commit::{transact, transact_batch};
-use crate::handler::{Admin, Answer, detached, find_volume, invalid};
+use crate::handler::{Admin, Answer, Routes, detached, find_volume, invalid};
 use crate::jobs::{self, Work};
 use crate::options;
 use crate::paths::Path;
@@ -11,6 +11,7 @@ use axum::Json;
 use raft_meta::options::{Changes, ENCRYPT};
 use raft_meta::{Command, Creation, MetaState, NEW_VOLUME, NewObject, SafeguardCommand};
 use xsan_access::defaults::Content;
+use xsan_api::op;
 use xsan_api::{
     ApiError, Caller, CreateImport, Done, ErrorCode, GiveUpSource, JobInfo, Labels, MoveSource, SourceLocation, command,
 };
@@ -22,7 +23,14 @@ use xsan_types::{ErrorKind, VolumeId, format_bytes};
 /// The largest source: 1 PiB.
 const SOURCE_BYTES_MAX: u64 = 1 << 50;
 
-pub(super) async fn import(admin: Admin, caller: Caller, Json(request): Json<CreateImport>) -> Answer<JobInfo> {
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .serve(op::import_volume(), import)
+        .serve(op::move_source(), relocate)
+        .serve(op::give_up_source(), give_up)
+}
+
+async fn import(admin: Admin, caller: Caller, Json(request): Json<CreateImport>) -> Answer<JobInfo> {
     create(admin, caller, request, Labels::default()).await
 }
 
@@ -94,7 +102,7 @@ fn find(view: &MetaState, name: &str) -> Result<(VolumeId, String, Source), Clus
     Ok(found.map(|(volume, source, job)| (volume, job, source)).ok_or_else(none)?)
 }
 
-pub(super) async fn relocate(admin: Admin, Path(name): Path<String>, Json(request): Json<MoveSource>) -> Answer<Done> {
+async fn relocate(admin: Admin, Path(name): Path<String>, Json(request): Json<MoveSource>) -> Answer<Done> {
     let (cluster, view) = (&*admin.cluster, admin.current_view().await);
     xsan_cluster::witness::refuse(&view, cluster.own_node())?;
     let (_, job, original) = find(&view, &name)?;
@@ -122,7 +130,7 @@ pub(super) async fn relocate(admin: Admin, Path(name): Path<String>, Json(reques
     Ok(Json(changed.await?))
 }
 
-pub(super) async fn give_up(admin: Admin, Path(name): Path<String>, Json(request): Json<GiveUpSource>) -> Answer<Done> {
+async fn give_up(admin: Admin, Path(name): Path<String>, Json(request): Json<GiveUpSource>) -> Answer<Done> {
     let given_up = transact_batch(&*admin.cluster, |view, records, batch| {
         let (volume, job, source) = find(view, &name)?;
         if !request.accept_data_loss {

@@ -1,12 +1,13 @@
 //! Cold tiers of pools (docs/design/object-storage.md#cold-tier).
 
-use super::handler::{Admin, Answer, done, find_pool, invalid};
+use super::handler::{Admin, Answer, Routes, done, find_pool, invalid};
 use crate::cluster::Cluster;
 use crate::commit;
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::{Command, Tier};
 use xsan_api::Done;
+use xsan_api::op;
 use xsan_api::{SetTier, TierInfo};
 use xsan_cluster::capacity::Held;
 use xsan_cluster::error::ClusterError;
@@ -15,11 +16,15 @@ use xsan_cluster::report::{Facts, NodeReport};
 use xsan_control::status::tiers::infos;
 use xsan_types::PoolId;
 
-pub(super) async fn list(admin: Admin) -> Answer<Vec<TierInfo>> {
+pub(super) fn routes() -> Routes {
+    Routes::new().serve(op::list_tiers(), list).serve(op::set_tier(), change)
+}
+
+async fn list(admin: Admin) -> Answer<Vec<TierInfo>> {
     Ok(Json(infos(&admin.cluster.facts().await)))
 }
 
-pub(super) async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<SetTier>) -> Answer<Done> {
+async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<SetTier>) -> Answer<Done> {
     match request {
         SetTier { place: None, cold_after_seconds: 0 } => done(leave(&*admin.cluster, &name).await),
         SetTier { cold_after_seconds: 0, .. } => invalid("--cold-after must be greater than zero when a bucket is set"),
