@@ -57,8 +57,6 @@ pub const BACKUP_SCHEDULES_SINCE: u16 = 20;
 pub const ATTACHMENTS_SINCE: u16 = 20;
 /// The version that brought incomplete volumes.
 pub const INCOMPLETE_SINCE: u16 = 20;
-/// The version that brought compaction of pinned segments. Hosts that know it read compacted segments.
-pub const COMPACTION_SINCE: u16 = 20;
 /// The version that brought the formats and commands for large clusters (docs/design/metadata.md#large-clusters).
 pub const SCALE_SINCE: u16 = 21;
 /// The feature version of records, and with them of access control and encryption (docs/design/metadata.md#records).

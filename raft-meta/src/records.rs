@@ -170,11 +170,6 @@ impl Transaction {
         self.write(view, key::<R>(volume, name), None);
     }
 
-    /// Deletes a record, which must have this value.
-    pub fn consume<R: Record>(&mut self, volume: Option<VolumeId>, name: &str, value: &R) {
-        self.0.push(Write { key: key::<R>(volume, name), expected: Some(encode(value)), value: None });
-    }
-
     /// Requires that a record is unchanged, or still absent.
     pub fn require<R: Record>(&mut self, view: &MetaState, volume: Option<VolumeId>, name: &str) {
         let key = key::<R>(volume, name);

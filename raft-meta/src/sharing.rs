@@ -136,11 +136,6 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
             }
         }
     }
-
-    /// Removes all entries.
-    pub fn clear(&mut self) {
-        *self = Self::default();
-    }
 }
 
 impl<K: Ord, V: PartialEq> SharedMap<K, V> {
@@ -177,14 +172,6 @@ impl<K: Ord, V> Default for SharedMap<K, V> {
 impl<K: Ord, V> FromIterator<(K, V)> for SharedMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         Self { entries: entries.into_iter().collect(), recent: ListSync::new_sync(), older: ListSync::new_sync() }
-    }
-}
-
-impl<K: Ord + Clone, V: Clone> Extend<(K, V)> for SharedMap<K, V> {
-    fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
-        for (key, value) in entries {
-            self.insert(key, value);
-        }
     }
 }
 

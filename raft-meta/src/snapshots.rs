@@ -369,7 +369,9 @@ impl MetaState {
             return Err(MetaError::TooManyOrigins);
         }
         let id = self.new_volume(|id| Volume { id, name: name.clone(), pool, ack, register })?;
-        self.clones.extend(origins.iter().map(|pin| ((*pin, id), ())));
+        for pin in &origins {
+            self.clones.insert((*pin, id), ());
+        }
         self.origins.insert(id, origins);
         self.restrict_clone(parent, id);
         if let Some(reason) = self.suspicion(parent) {

@@ -265,12 +265,4 @@ impl slog::Drain for ToTracing {
         }
         Ok(())
     }
-
-    fn is_enabled(&self, level: slog::Level) -> bool {
-        match level {
-            slog::Level::Critical | slog::Level::Error => tracing::enabled!(tracing::Level::ERROR),
-            slog::Level::Warning | slog::Level::Info => tracing::enabled!(tracing::Level::DEBUG),
-            slog::Level::Debug | slog::Level::Trace => tracing::enabled!(tracing::Level::TRACE),
-        }
-    }
 }

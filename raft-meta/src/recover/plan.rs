@@ -275,7 +275,7 @@ fn renew_members(state: &mut MetaState, surveys: &[Survey], members: &[&Survey],
     state.hosts.tokens.clear();
     // The metadata may lack the revocation of an API token, and an administrator can create join tokens.
     state.records.retain(|key, _| !matches!(key.table, Table::ApiTokens | Table::TokenTenants));
-    state.hosts.served.clear();
+    state.hosts.served = Default::default();
     for survey in members {
         if let Some(record) = state.hosts.nodes.get_mut(&survey.node) {
             record.address = survey.address.clone().unwrap_or_else(|| record.address.clone());
