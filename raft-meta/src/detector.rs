@@ -149,7 +149,7 @@ struct Process {
 }
 
 /// What is known of a node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Watch {
     state: NodeState,
     has_device: bool,
@@ -175,23 +175,6 @@ struct Watch {
 }
 
 impl Watch {
-    fn new(state: NodeState, now: Moment) -> Self {
-        Self {
-            state,
-            has_device: false,
-            begun_at: now,
-            process: None,
-            former: None,
-            cloned_at: None,
-            left: None,
-            fault: None,
-            good_at: None,
-            steady_since: None,
-            unreachable: BTreeSet::new(),
-            downs: Vec::new(),
-        }
-    }
-
     /// The metadata has this state now, by whomever it was made.
     fn enter(&mut self, state: NodeState, now: Moment, options: &Options) {
         let served = matches!(self.state, NodeState::Up | NodeState::Suspect);
@@ -358,7 +341,8 @@ impl Detector {
         let mut before = std::mem::take(&mut self.nodes);
         for seen in nodes.into_iter().filter(|seen| seen.state != NodeState::Removed) {
             let begins_at = self.former.filter(|(former, _)| *former == seen.node).map_or(now, |(_, since)| since);
-            let mut watch = before.remove(&seen.node).unwrap_or_else(|| Watch::new(seen.state, begins_at));
+            let new = || Watch { state: seen.state, begun_at: begins_at, ..Watch::default() };
+            let mut watch = before.remove(&seen.node).unwrap_or_else(new);
             watch.enter(seen.state, now, &self.options);
             watch.has_device = seen.has_device;
             self.nodes.insert(seen.node, watch);

@@ -32,10 +32,11 @@ use xsan_types::{
 pub const VOLUME_BYTES_MAX: u64 = (1 << 63) - BLOCK_BYTES;
 
 /// Where a node is in its life.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
     /// Known; holds no data yet: placement does not use it.
+    #[default]
     Joining,
     /// Serves.
     Up,

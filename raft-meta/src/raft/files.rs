@@ -66,7 +66,7 @@ impl Files {
         entries: &[LogEntry],
     ) -> io::Result<()> {
         self.create().await?;
-        store_snapshot(Arc::clone(&self.directory), snapshot).await?;
+        self.directory.replace_atomic(RAFT_SNAPSHOT_FILE, snapshot.to_vec()).await?;
         let header = LogHeader { base_index, base_term, ..self.header };
         self.replace(&header, state, entries).await
     }
@@ -129,7 +129,7 @@ pub(crate) async fn create_first(
     genesis: MetaState,
 ) -> Result<(), FormatError> {
     refuse_existing(directory).await?;
-    write_new(directory, Machine::first(genesis, &[(replica, node)]), replica).await
+    write_new(&**directory, Machine::first(genesis, &[(replica, node)]), replica).await
 }
 
 /// A replica of an existing cluster that knows nothing yet.
@@ -145,7 +145,7 @@ pub(crate) async fn create_joining(
     if directory.read(HISTORY_FILE).await?.is_some() {
         directory.remove(HISTORY_FILE).await?;
     }
-    write_new(directory, empty_machine(cluster), replica).await
+    write_new(&**directory, empty_machine(cluster), replica).await
 }
 
 fn empty_machine(cluster: ClusterId) -> Machine {
@@ -197,7 +197,11 @@ pub fn new_replica_files(machine: &Machine, replica: ReplicaId) -> [(&'static st
     [(RAFT_LOG_FILE, log), (RAFT_SNAPSHOT_FILE, encode_raft_snapshot(machine))]
 }
 
-async fn write_new(directory: &Arc<dyn Directory>, machine: Machine, replica: ReplicaId) -> Result<(), FormatError> {
+pub(super) async fn write_new(
+    directory: &dyn Directory,
+    machine: Machine,
+    replica: ReplicaId,
+) -> Result<(), FormatError> {
     for (name, bytes) in new_replica_files(&machine, replica) {
         directory.replace_atomic(name, bytes).await?;
     }
@@ -257,12 +261,4 @@ fn joined(machine: &Machine, log: RaftLog) -> Result<(LogHeader, HardState, Vec<
     let last = header.base_index + entries.len() as u64;
     state.commit = state.commit.max(machine.index).min(last);
     Ok((header, state, entries))
-}
-
-/// Puts a snapshot in place of the old one.
-///
-/// # Errors
-/// The file system's: the old one or the new one is there.
-pub(crate) async fn store_snapshot(directory: Arc<dyn Directory>, bytes: Arc<[u8]>) -> io::Result<()> {
-    directory.replace_atomic(RAFT_SNAPSHOT_FILE, bytes.to_vec()).await
 }

@@ -2,7 +2,7 @@
 //! (docs/format/meta.md#single-replica).
 
 use super::ReplicaId;
-use super::files::new_replica_files;
+use super::files::write_new;
 use super::format::RAFT_SNAPSHOT_FILE;
 use super::machine::Machine;
 use crate::error::FormatError;
@@ -23,9 +23,7 @@ pub(super) async fn convert(directory: &dyn Directory, replica: ReplicaId, node:
     if directory.read(RAFT_SNAPSHOT_FILE).await?.is_none() {
         let (state, index) = replay(&snapshot, &directory.read(LOG_FILE).await?.ok_or(FormatError::LogMissing)?)?;
         let machine = Machine { index: index.max(1), ..Machine::first(state, &[(replica, node)]) };
-        for (name, bytes) in new_replica_files(&machine, replica) {
-            directory.replace_atomic(name, bytes).await?;
-        }
+        write_new(directory, machine, replica).await?;
     }
     for name in [LOG_FILE, SNAPSHOT_FILE] {
         if directory.read(name).await?.is_some() {

@@ -7,7 +7,7 @@ use crate::copy::Position;
 use crate::raft::core::{self, Core, Fault, Write};
 use crate::raft::elections::Guard;
 use crate::raft::files::{self, Files};
-use crate::raft::format::encode_raft_snapshot;
+use crate::raft::format::{RAFT_SNAPSHOT_FILE, encode_raft_snapshot};
 use crate::raft::known::{HISTORY_FILE, KnownHistory};
 use std::io;
 use std::sync::Arc;
@@ -238,7 +238,7 @@ impl Shell {
                     (machine, bytes)
                 })
                 .await;
-            let result = files::store_snapshot(directory, Arc::clone(&bytes)).await;
+            let result = directory.replace_atomic(RAFT_SNAPSHOT_FILE, bytes.to_vec()).await;
             // The replica is gone: so is who waits.
             done.send((machine, bytes, result)).ok();
         });
