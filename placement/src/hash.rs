@@ -26,9 +26,7 @@ fn of_name(seed: u64, name: &str) -> u64 {
     let tail = mix(seed ^ (name.len() as u64));
     name.as_bytes().chunks(8).fold(tail, |state, chunk| {
         let mut word = [0; 8];
-        for (slot, byte) in word.iter_mut().zip(chunk) {
-            *slot = *byte;
-        }
+        word[..chunk.len()].copy_from_slice(chunk);
         mix(state ^ u64::from_le_bytes(word)).wrapping_add(state.rotate_left(23))
     })
 }

@@ -128,13 +128,7 @@ struct Stored {
 
 impl From<PgTable> for Stored {
     fn from(table: PgTable) -> Self {
-        let mut numbers: BTreeMap<DeviceId, u32> = BTreeMap::new();
-        for device in table.positions.iter().flatten().flatten() {
-            numbers.insert(*device, 0);
-        }
-        for (number, slot) in (1..).zip(numbers.values_mut()) {
-            *slot = number;
-        }
+        let numbers: BTreeMap<DeviceId, u32> = table.devices().into_iter().zip(1..).collect();
         let number = |position: &Option<DeviceId>| position.and_then(|id| numbers.get(&id).copied()).unwrap_or(0);
         Self {
             pool: table.pool,
