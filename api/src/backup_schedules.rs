@@ -87,10 +87,7 @@ pub enum VerifyDepth {
 
 impl std::fmt::Display for VerifyDepth {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str(match self {
-            Self::Quick => "quick",
-            Self::Full => "full",
-        })
+        self.serialize(out)
     }
 }
 

@@ -35,7 +35,8 @@ pub struct ApiError {
 }
 
 /// The causes that are more specific than the kind of an error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ErrorCode {
     /// A volume has this name, but another size, pool, policy, source, option or label.
     ExistsWithOtherParameters,
@@ -77,27 +78,8 @@ pub enum ErrorCode {
 
 impl ErrorCode {
     /// The value of [`ApiError::code`].
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::ExistsWithOtherParameters => "exists_with_other_parameters",
-            Self::HasSnapshots => "has_snapshots",
-            Self::HasClones => "has_clones",
-            Self::InUse => "in_use",
-            Self::Locked => "locked",
-            Self::Incomplete => "incomplete",
-            Self::WouldShrink => "would_shrink",
-            Self::WouldLoseData => "would_lose_data",
-            Self::QuotaExceeded => "quota_exceeded",
-            Self::DoesNotFit => "does_not_fit",
-            Self::UpgradeRequired => "upgrade_required",
-            Self::Conflict => "conflict",
-            Self::Busy => "busy",
-            Self::KeyReused => "key_reused",
-            Self::InProgress => "in_progress",
-            Self::OutcomeUnknown => "outcome_unknown",
-            Self::ResponseWithheld => "response_withheld",
-            Self::UnknownRoute => "unknown_route",
-        }
+    pub fn name(self) -> String {
+        std::fmt::from_fn(|f| self.serialize(f)).to_string()
     }
 }
 
@@ -118,7 +100,7 @@ impl ApiError {
     #[must_use]
     pub fn with_code(self, code: ErrorCode) -> Self {
         let retry = matches!(code, ErrorCode::Conflict | ErrorCode::Busy | ErrorCode::InProgress);
-        Self { code: code.name().to_owned(), retry, ..self }
+        Self { code: code.name(), retry, ..self }
     }
 
     /// Its kind. Those of authorization count as invalid.

@@ -35,11 +35,7 @@ impl MetadataRole {
 
 impl std::fmt::Display for MetadataRole {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.write_str(match self {
-            Self::Leader => "leader",
-            Self::Voter => "voter",
-            Self::Learner => "learner",
-        })
+        self.serialize(out)
     }
 }
 

@@ -120,11 +120,7 @@ pub enum ReplicationRole {
 
 impl std::fmt::Display for ReplicationRole {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.pad(match self {
-            Self::Primary => "primary",
-            Self::Demoted => "demoted",
-            Self::Replica => "replica",
-        })
+        self.serialize(out)
     }
 }
 
