@@ -2,7 +2,7 @@
 
 use crate::Kernel;
 use std::fmt;
-use xsan_types::{ErrorKind, ShardIndex};
+use xsan_types::ShardIndex;
 
 /// Which list of shards a count or a length was wrong in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,14 +100,4 @@ pub enum Error {
         /// Length of the segment.
         length: u64,
     },
-}
-
-impl Error {
-    /// What the caller can do.
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            Self::TooFewShards { .. } => ErrorKind::Unavailable,
-            _ => ErrorKind::Invalid,
-        }
-    }
 }

@@ -106,11 +106,17 @@ impl Stripe {
     ///
     /// # Errors
     /// [`Error::RangeOutside`] unless the range lies inside the segment (an empty one may sit at its end).
-    pub fn map(&self, offset: u64, bytes: u64) -> Result<Pieces, Error> {
-        match offset.checked_add(bytes) {
-            Some(end) if end <= self.length => Ok(Pieces { stripe: *self, at: offset, end }),
-            _ => Err(Error::RangeOutside { offset, bytes, length: self.length }),
-        }
+    pub fn map(&self, offset: u64, bytes: u64) -> Result<impl Iterator<Item = Piece> + use<>, Error> {
+        let (stripe, mut at) = (*self, offset);
+        let Some(end) = offset.checked_add(bytes).filter(|&end| end <= self.length) else {
+            return Err(Error::RangeOutside { offset, bytes, length: self.length });
+        };
+        Ok(std::iter::from_fn(move || {
+            let piece = (at < end).then(|| stripe.piece(at, end))?;
+            debug_assert!(piece.is_some(), "every byte of the segment has a place");
+            at += piece?.bytes;
+            piece
+        }))
     }
 
     /// Unit of full rows. A replica is not cut: its unit is longer than every segment.
@@ -139,27 +145,5 @@ impl Stripe {
         let (unit, skip) = (inside / row.unit, inside % row.unit);
         let shard = u8::try_from(unit).ok().map(ShardIndex)?;
         Some(Piece { shard, shard_offset: row.shard_offset + skip, bytes: (row.unit - skip).min(end - at) })
-    }
-}
-
-/// The pieces of a byte range; see [`Stripe::map`].
-#[derive(Clone, Debug)]
-pub struct Pieces {
-    stripe: Stripe,
-    at: u64,
-    end: u64,
-}
-
-impl Iterator for Pieces {
-    type Item = Piece;
-
-    fn next(&mut self) -> Option<Piece> {
-        if self.at >= self.end {
-            return None;
-        }
-        let piece = self.stripe.piece(self.at, self.end);
-        debug_assert!(piece.is_some(), "every byte of the segment has a place");
-        self.at += piece?.bytes;
-        piece
     }
 }

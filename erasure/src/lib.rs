@@ -21,5 +21,5 @@ mod matrix;
 
 pub use codec::{Codec, PLANS_MAX};
 pub use error::{Error, ShardRole};
-pub use geometry::{LENGTH_MAX, Piece, Pieces, Row, SHARD_ALIGN, Stripe, UNIT_BYTES};
+pub use geometry::{LENGTH_MAX, Piece, Row, SHARD_ALIGN, Stripe, UNIT_BYTES};
 pub use gf256::{KERNEL_VARIABLE, Kernel};

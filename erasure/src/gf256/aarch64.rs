@@ -7,22 +7,16 @@ use std::ops::Range;
 
 /// Advanced SIMD register, half-byte look-ups.
 #[derive(Clone, Copy)]
+#[repr(transparent)]
 struct Neon(uint8x16_t);
 
 impl Lanes for Neon {
-    const BYTES: usize = 16;
-    const PAIRS: bool = false;
     type Table = Nibbles;
     /// Products with the low half, products with the high half.
     type Factor = (uint8x16_t, uint8x16_t);
     /// Low halves, high halves.
     type Operand = (uint8x16_t, uint8x16_t);
 
-    #[inline(always)]
-    unsafe fn zero() -> Self {
-        // SAFETY: the caller promises the feature.
-        Self(unsafe { vdupq_n_u8(0) })
-    }
     #[inline(always)]
     unsafe fn factor(table: &Nibbles) -> Self::Factor {
         let at = table.0.as_ptr();
@@ -38,19 +32,9 @@ impl Lanes for Neon {
         }
     }
     #[inline(always)]
-    unsafe fn add_products(self, a: Self::Operand, b: Self::Factor, c: Self::Operand, d: Self::Factor) -> Self {
-        // SAFETY: the caller promises the feature.
-        unsafe { self.add_product(a, b).add_product(c, d) }
-    }
-    #[inline(always)]
     unsafe fn add_product(self, a: Self::Operand, b: Self::Factor) -> Self {
         // SAFETY: the caller promises the feature.
         unsafe { Self(veorq_u8(veorq_u8(self.0, vqtbl1q_u8(b.0, a.0)), vqtbl1q_u8(b.1, a.1))) }
-    }
-    #[inline(always)]
-    unsafe fn store(self, at: *mut u8) {
-        // SAFETY: the caller promises the feature and 16 writable bytes; the store needs no alignment.
-        unsafe { vst1q_u8(at, self.0) }
     }
 }
 

@@ -6,12 +6,12 @@ use std::ops::Range;
 /// A vector register of byte lanes and what a kernel does with it.
 ///
 /// All functions are `inline(always)`: they only become instructions of the kernel's feature set inside a caller that
-/// enables it.
+/// enables it. An implementation must be a transparent wrapper of a vector of integers.
 pub(super) trait Lanes: Copy {
     /// Bytes of a register; at most 64.
-    const BYTES: usize;
+    const BYTES: usize = size_of::<Self>();
     /// Whether sources are taken in pairs: worth the registers only where three terms are added in one instruction.
-    const PAIRS: bool;
+    const PAIRS: bool = false;
     /// A coefficient in memory.
     type Table;
     /// A coefficient in registers.
@@ -21,9 +21,6 @@ pub(super) trait Lanes: Copy {
 
     /// # Safety
     /// The processor has the kernel's features.
-    unsafe fn zero() -> Self;
-    /// # Safety
-    /// The processor has the kernel's features.
     unsafe fn factor(table: &Self::Table) -> Self::Factor;
     /// # Safety
     /// The processor has the kernel's features; `BYTES` bytes are readable at `at`, aligned or not.
@@ -31,14 +28,15 @@ pub(super) trait Lanes: Copy {
     /// `self + a * b + c * d`, lane by lane.
     /// # Safety
     /// The processor has the kernel's features.
-    unsafe fn add_products(self, a: Self::Operand, b: Self::Factor, c: Self::Operand, d: Self::Factor) -> Self;
+    #[inline(always)]
+    unsafe fn add_products(self, a: Self::Operand, b: Self::Factor, c: Self::Operand, d: Self::Factor) -> Self {
+        // SAFETY: the caller promises the features.
+        unsafe { self.add_product(a, b).add_product(c, d) }
+    }
     /// `self + a * b`, lane by lane.
     /// # Safety
     /// The processor has the kernel's features.
     unsafe fn add_product(self, a: Self::Operand, b: Self::Factor) -> Self;
-    /// # Safety
-    /// The processor has the kernel's features; `BYTES` bytes are writable at `at`, aligned or not.
-    unsafe fn store(self, at: *mut u8);
 }
 
 /// Computes `span` of one to four targets; `tables` holds, for each source, one coefficient per target. `WIDE`
@@ -109,9 +107,9 @@ unsafe fn step<L: Lanes, const R: usize, const U: usize>(
     at: usize,
 ) {
     // SAFETY: the caller's promise covers every load and store; `table` and `source` advance together and stop at the
-    // last source, and there are R tables for each.
+    // last source, and there are R tables for each. A register is `L::BYTES` bytes of integers, so zeroes are valid.
     unsafe {
-        let mut sums = [[L::zero(); U]; R];
+        let mut sums = [[std::mem::zeroed::<L>(); U]; R];
         let mut table = tables.as_ptr();
         let mut source = sources.as_ptr();
         let end = source.add(sources.len());
@@ -141,7 +139,7 @@ unsafe fn step<L: Lanes, const R: usize, const U: usize>(
         }
         for (sums, &target) in sums.iter().zip(targets) {
             for (u, sum) in sums.iter().enumerate() {
-                sum.store(target.add(at + u * L::BYTES));
+                target.add(at + u * L::BYTES).cast::<L>().write_unaligned(*sum);
             }
         }
     }

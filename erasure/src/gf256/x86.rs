@@ -7,20 +7,15 @@ use std::ops::Range;
 
 /// AVX-512 register, GFNI products, three-way XOR.
 #[derive(Clone, Copy)]
+#[repr(transparent)]
 struct Gfni512(__m512i);
 
 impl Lanes for Gfni512 {
-    const BYTES: usize = 64;
     const PAIRS: bool = true;
     type Table = u64;
     type Factor = __m512i;
     type Operand = __m512i;
 
-    #[inline(always)]
-    unsafe fn zero() -> Self {
-        // SAFETY: the caller promises the feature.
-        Self(unsafe { _mm512_setzero_si512() })
-    }
     #[inline(always)]
     unsafe fn factor(table: &u64) -> __m512i {
         // SAFETY: the caller promises the feature.
@@ -45,29 +40,18 @@ impl Lanes for Gfni512 {
         // SAFETY: the caller promises the feature.
         Self(unsafe { _mm512_xor_si512(self.0, _mm512_gf2p8affine_epi64_epi8::<0>(a, b)) })
     }
-    #[inline(always)]
-    unsafe fn store(self, at: *mut u8) {
-        // SAFETY: the caller promises the feature and 64 writable bytes; the store is unaligned.
-        unsafe { _mm512_storeu_si512(at.cast(), self.0) }
-    }
 }
 
 /// AVX2 register, GFNI products.
 #[derive(Clone, Copy)]
+#[repr(transparent)]
 struct Gfni256(__m256i);
 
 impl Lanes for Gfni256 {
-    const BYTES: usize = 32;
-    const PAIRS: bool = false;
     type Table = u64;
     type Factor = __m256i;
     type Operand = __m256i;
 
-    #[inline(always)]
-    unsafe fn zero() -> Self {
-        // SAFETY: the caller promises the feature.
-        Self(unsafe { _mm256_setzero_si256() })
-    }
     #[inline(always)]
     unsafe fn factor(table: &u64) -> __m256i {
         // SAFETY: the caller promises the feature.
@@ -79,40 +63,24 @@ impl Lanes for Gfni256 {
         unsafe { _mm256_loadu_si256(at.cast()) }
     }
     #[inline(always)]
-    unsafe fn add_products(self, a: __m256i, b: __m256i, c: __m256i, d: __m256i) -> Self {
-        // SAFETY: the caller promises the feature.
-        unsafe { self.add_product(a, b).add_product(c, d) }
-    }
-    #[inline(always)]
     unsafe fn add_product(self, a: __m256i, b: __m256i) -> Self {
         // SAFETY: the caller promises the feature.
         Self(unsafe { _mm256_xor_si256(self.0, _mm256_gf2p8affine_epi64_epi8::<0>(a, b)) })
-    }
-    #[inline(always)]
-    unsafe fn store(self, at: *mut u8) {
-        // SAFETY: the caller promises the feature and 32 writable bytes; the store is unaligned.
-        unsafe { _mm256_storeu_si256(at.cast(), self.0) }
     }
 }
 
 /// AVX2 register, half-byte look-ups.
 #[derive(Clone, Copy)]
+#[repr(transparent)]
 struct Avx2(__m256i);
 
 impl Lanes for Avx2 {
-    const BYTES: usize = 32;
-    const PAIRS: bool = false;
     type Table = Nibbles;
     /// Products with the low half, products with the high half.
     type Factor = (__m256i, __m256i);
     /// Low halves, high halves.
     type Operand = (__m256i, __m256i);
 
-    #[inline(always)]
-    unsafe fn zero() -> Self {
-        // SAFETY: the caller promises the feature.
-        Self(unsafe { _mm256_setzero_si256() })
-    }
     #[inline(always)]
     unsafe fn factor(table: &Nibbles) -> Self::Factor {
         let at: *const __m128i = table.0.as_ptr().cast();
@@ -132,11 +100,6 @@ impl Lanes for Avx2 {
         }
     }
     #[inline(always)]
-    unsafe fn add_products(self, a: Self::Operand, b: Self::Factor, c: Self::Operand, d: Self::Factor) -> Self {
-        // SAFETY: the caller promises the feature.
-        unsafe { self.add_product(a, b).add_product(c, d) }
-    }
-    #[inline(always)]
     unsafe fn add_product(self, a: Self::Operand, b: Self::Factor) -> Self {
         // SAFETY: the caller promises the feature.
         unsafe {
@@ -145,31 +108,20 @@ impl Lanes for Avx2 {
             Self(_mm256_xor_si256(_mm256_xor_si256(self.0, low), high))
         }
     }
-    #[inline(always)]
-    unsafe fn store(self, at: *mut u8) {
-        // SAFETY: the caller promises the feature and 32 writable bytes; the store is unaligned.
-        unsafe { _mm256_storeu_si256(at.cast(), self.0) }
-    }
 }
 
 /// SSE register, half-byte look-ups.
 #[derive(Clone, Copy)]
+#[repr(transparent)]
 struct Ssse3(__m128i);
 
 impl Lanes for Ssse3 {
-    const BYTES: usize = 16;
-    const PAIRS: bool = false;
     type Table = Nibbles;
     /// Products with the low half, products with the high half.
     type Factor = (__m128i, __m128i);
     /// Low halves, high halves.
     type Operand = (__m128i, __m128i);
 
-    #[inline(always)]
-    unsafe fn zero() -> Self {
-        // SAFETY: the caller promises the feature.
-        Self(unsafe { _mm_setzero_si128() })
-    }
     #[inline(always)]
     unsafe fn factor(table: &Nibbles) -> Self::Factor {
         let at: *const __m128i = table.0.as_ptr().cast();
@@ -186,11 +138,6 @@ impl Lanes for Ssse3 {
         }
     }
     #[inline(always)]
-    unsafe fn add_products(self, a: Self::Operand, b: Self::Factor, c: Self::Operand, d: Self::Factor) -> Self {
-        // SAFETY: the caller promises the feature.
-        unsafe { self.add_product(a, b).add_product(c, d) }
-    }
-    #[inline(always)]
     unsafe fn add_product(self, a: Self::Operand, b: Self::Factor) -> Self {
         // SAFETY: the caller promises the feature.
         unsafe {
@@ -198,11 +145,6 @@ impl Lanes for Ssse3 {
             let high = _mm_shuffle_epi8(b.1, a.1);
             Self(_mm_xor_si128(_mm_xor_si128(self.0, low), high))
         }
-    }
-    #[inline(always)]
-    unsafe fn store(self, at: *mut u8) {
-        // SAFETY: the caller promises the feature and 16 writable bytes; the store is unaligned.
-        unsafe { _mm_storeu_si128(at.cast(), self.0) }
     }
 }
 

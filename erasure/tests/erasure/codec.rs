@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, subsequence};
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use xsan_erasure::{Codec, Error, Kernel, ShardRole};
-use xsan_types::{ErrorKind, Random, Scheme, ShardIndex};
+use xsan_types::{Random, Scheme, ShardIndex};
 
 fn rs(k: usize, m: usize) -> Scheme {
     Scheme::rs(u8::try_from(k).unwrap(), u8::try_from(m).unwrap()).unwrap()
@@ -222,13 +222,13 @@ fn wrong_calls_to_reconstruct_are_refused_and_write_nothing() {
     };
     assert_eq!(call(&[], 0), Error::TooFewShards { needed: 2, found: 0 });
     let few = call(&[(i(1), &a)], 0);
-    assert_eq!((few, few.kind()), (Error::TooFewShards { needed: 2, found: 1 }, ErrorKind::Unavailable));
+    assert_eq!(few, Error::TooFewShards { needed: 2, found: 1 });
     assert_eq!(call(&[(i(1), &a), (i(1), &b)], 0), Error::DuplicateIndex { index: i(1) });
     assert_eq!(call(&[(i(1), &a), (i(2), &b)], 2), Error::DuplicateIndex { index: i(2) });
     assert_eq!(call(&[(i(1), &a), (i(4), &b)], 0), Error::IndexOutOfRange { index: i(4), width: 4 });
     assert_eq!(call(&[(i(1), &a), (i(255), &b)], 0), Error::IndexOutOfRange { index: i(255), width: 4 });
     let outside = call(&[(i(1), &a), (i(2), &b)], 64);
-    assert_eq!((outside, outside.kind()), (Error::IndexOutOfRange { index: i(64), width: 4 }, ErrorKind::Invalid));
+    assert_eq!(outside, Error::IndexOutOfRange { index: i(64), width: 4 });
     let role = ShardRole::Present;
     let unequal = call(&[(i(1), &a), (i(2), &short)], 0);
     assert_eq!(unequal, Error::UnequalLengths { role, position: 1, expected: 8, found: 7 });
