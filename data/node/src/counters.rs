@@ -23,8 +23,6 @@ macro_rules! counters {
 counters! {
     /// Journal appends.
     appends,
-    /// Journal bytes appended.
-    append_bytes,
     /// Journal appends that shared a device write with those of other volumes.
     shared_appends,
     /// Such writes.
@@ -35,10 +33,6 @@ counters! {
     shard_puts,
     /// Appends to open shards.
     shard_appends,
-    /// Reads of shards.
-    shard_reads,
-    /// Flush requests.
-    flush_requests,
     /// Reads from devices.
     device_reads,
     /// Bytes read from devices.
@@ -55,8 +49,6 @@ counters! {
     device_write_micros,
     /// The same of flushes.
     device_flush_micros,
-    /// Frames written to the device log.
-    log_frames,
     /// Reads of data that the disk has failed.
     read_errors,
     /// Wrong bytes found.

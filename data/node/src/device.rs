@@ -232,15 +232,13 @@ impl Device {
             })
             .await?
         };
-        let scanned = crate::chunk_scan::close_open_chunks(&disk, &buffers, &mut state).await;
-        scanned.map_err(|source| NodeOpenError::Io { device, source })?;
+        let io = |source| NodeOpenError::Io { device, source };
+        crate::chunk_scan::close_open_chunks(&disk, &buffers, &mut state).await.map_err(io)?;
         crate::signature::restore(&disk, device).await;
         // A new half, a new epoch: frames behind a torn tail can never be read as a continuation, and numbers that carry
         // the epoch never repeat.
         let mut log = replay.log;
-        log.flip(&state.snapshot(), &[], superblock.sector)
-            .await
-            .map_err(|source| NodeOpenError::Io { device, source })?;
+        log.flip(&state.snapshot(), &[], superblock.sector).await.map_err(io)?;
         watermarks.log_written(log.position());
         let (stable, known) = (log.position(), Arc::clone(&index));
         let allocation = allocation.max(log.epoch() << 32);
@@ -461,7 +459,6 @@ impl Device {
 
     async fn write_frame(&self, log: &mut Log, records: &[LogRecord]) -> Result<(), NodeError> {
         let _watch = self.unanswered.watch(self.env.now());
-        count(&self.counters.log_frames, 1);
         count(&self.counters.device_writes, log.copies().count() as u64);
         if !self.append_frame(log, records, &[]).await? {
             return Err(self.fail("a log write", &std::io::ErrorKind::StorageFull.into()));
@@ -747,9 +744,8 @@ impl Device {
     /// Waits until that is so; it is asked whenever a write or a call has ended.
     pub(crate) async fn wait_until(&self, mut is_so: impl FnMut() -> bool) {
         loop {
-            let mut progress = std::pin::pin!(self.progress.notified());
             // Listening before looking: no end in between is missed.
-            progress.as_mut().enable();
+            let progress = self.progress.notified();
             if is_so() {
                 return;
             }

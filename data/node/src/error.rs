@@ -2,7 +2,7 @@
 
 use crate::shard_index::IndexError;
 use std::io;
-use xsan_types::{ClusterId, DeviceId, ErrorKind, format_bytes};
+use xsan_types::{ClusterId, DeviceId, format_bytes};
 
 /// Why a device was refused or could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -83,19 +83,5 @@ impl NodeOpenError {
     /// Whether a shard index made anew from the device would help.
     pub fn blames_index(&self) -> bool {
         matches!(self, Self::Index(IndexError::Engine(_) | IndexError::Damaged) | Self::Overlap { .. })
-    }
-
-    /// What the caller can do.
-    pub fn kind(&self) -> ErrorKind {
-        match self {
-            Self::NotFormatted => ErrorKind::NotFound,
-            Self::Formatted(_) => ErrorKind::Exists,
-            Self::Version { .. } | Self::OtherCluster { .. } | Self::TooSmall { .. } => ErrorKind::Invalid,
-            Self::SuperblockDamaged | Self::LogDamaged { .. } | Self::Outdated(_) | Self::Overlap { .. } => {
-                ErrorKind::Corrupt
-            }
-            Self::AlreadyOpen(_) => ErrorKind::Exists,
-            Self::Index(_) | Self::Io { .. } => ErrorKind::Unavailable,
-        }
     }
 }

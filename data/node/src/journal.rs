@@ -28,8 +28,7 @@ impl Device {
             device.check_writable()?;
             let made = CreatedMember { incarnation: device.incarnation, sector: device.sector() };
             let key = (request.volume, request.set);
-            let mut known = false;
-            {
+            let known = {
                 let inner = device.lock();
                 if inner.closed_below.get(&request.volume).is_some_and(|&below| request.set.generation < below) {
                     return Err(NodeError::Closed);
@@ -41,26 +40,24 @@ impl Device {
                             && member.manifest == request.manifest
                             && member.replicas.is_empty() =>
                     {
-                        known = true;
+                        true
                     }
                     // A name of a set is used once (P1): what is there belongs to another process.
                     Some(_) => return Err(NodeError::Closed),
-                    None => {}
+                    None => false,
                 }
-            }
-            if known {
-                // The call that made it may still be waiting for its flush.
-                device.flush().await?;
-                return Ok(made);
-            }
-            let record = LogRecord::MemberCreated {
-                volume: request.volume,
-                set: request.set,
-                boot: device.boot,
-                incarnation: device.incarnation,
-                manifest: request.manifest,
             };
-            let _ = device.commit(vec![record]).await?;
+            if !known {
+                let record = LogRecord::MemberCreated {
+                    volume: request.volume,
+                    set: request.set,
+                    boot: device.boot,
+                    incarnation: device.incarnation,
+                    manifest: request.manifest,
+                };
+                let _ = device.commit(vec![record]).await?;
+            }
+            // Also for a known one: the call that made it may still be waiting for its flush.
             device.flush().await?;
             Ok(made)
         })
@@ -87,7 +84,6 @@ impl Device {
         room: Room,
     ) -> NodeResult<u64> {
         count(&self.counters.appends, 1);
-        count(&self.counters.append_bytes, data.len() as u64);
         self.start_in_order(data, move |device, data| device.start_append(&at, segment, offset, data, room))
     }
 
@@ -168,7 +164,6 @@ impl Device {
     }
 
     pub(crate) fn flush_request(self: &Arc<Self>, request: FlushRequest) -> NodeResult<()> {
-        count(&self.counters.flush_requests, 1);
         let device = Arc::clone(self);
         // An owner usually flushes what was acknowledged. That needs no task.
         if self.is_complete(&request) == Ok(true) {

@@ -130,7 +130,6 @@ impl Device {
     }
 
     pub(crate) fn read_shard(self: &Arc<Self>, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {
-        count(&self.counters.shard_reads, 1);
         let device = Arc::clone(self);
         Box::pin(async move { device.read_ranges(&device.find_ranges(shard, offset, length).await?).await })
     }
@@ -142,7 +141,6 @@ impl Device {
         length: u32,
         priority: Priority,
     ) -> NodeResult<Buf> {
-        count(&self.counters.shard_reads, 1);
         let device = Arc::clone(self);
         // As a task: a caller that does not poll for a while must not keep a slot.
         spawned_while_wanted(&self.env, async move {

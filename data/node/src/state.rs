@@ -250,8 +250,7 @@ impl State {
     }
 
     fn free_open_shards(&mut self, which: impl Fn(&ShardId) -> bool) -> Vec<Extent> {
-        let gone: Vec<ShardId> = self.open_shards.keys().filter(|shard| which(shard)).copied().collect();
-        gone.iter().filter_map(|shard| self.open_shards.remove(shard)).flat_map(|open| open.space.extents).collect()
+        self.open_shards.extract_if(.., |shard, _| which(shard)).flat_map(|(_, open)| open.space.extents).collect()
     }
 
     /// Records that make this state out of nothing: what a new log half begins with.

@@ -15,7 +15,8 @@ pub use cache::LocationMemory;
 use crate::format::ShardEntry;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use xsan_env::Mutex;
 use xsan_env::scratch::Scratch;
 use xsan_types::{SegmentName, ShardId, VolumeId};
 
@@ -149,22 +150,16 @@ pub struct MemoryIndex {
     watermarks: Arc<Scratch>,
 }
 
-impl MemoryIndex {
-    fn entries(&self) -> std::sync::MutexGuard<'_, BTreeMap<ShardId, ShardEntry>> {
-        self.entries.lock().expect("index lock")
-    }
-}
-
 impl ShardIndex for MemoryIndex {
     fn get(&self, shard: ShardId) -> IndexResult<Option<ShardEntry>> {
-        Ok(self.entries().get(&shard).cloned())
+        Ok(self.entries.lock().get(&shard).cloned())
     }
     fn put(&self, shard: ShardId, entry: &ShardEntry) -> IndexResult<()> {
-        self.entries().insert(shard, entry.clone());
+        self.entries.lock().insert(shard, entry.clone());
         Ok(())
     }
     fn remove(&self, shards: &[ShardId]) -> IndexResult<()> {
-        let mut entries = self.entries();
+        let mut entries = self.entries.lock();
         for shard in shards {
             entries.remove(shard);
         }
@@ -172,7 +167,7 @@ impl ShardIndex for MemoryIndex {
     }
     fn page(&self, after: Option<ShardId>, limit: usize) -> IndexResult<Vec<(ShardId, ShardEntry)>> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        Ok(self.entries().range((from, Bound::Unbounded)).take(limit).map(|(k, v)| (*k, v.clone())).collect())
+        Ok(self.entries.lock().range((from, Bound::Unbounded)).take(limit).map(|(k, v)| (*k, v.clone())).collect())
     }
     fn volume_page(
         &self,
@@ -180,7 +175,7 @@ impl ShardIndex for MemoryIndex {
         after: Option<ShardId>,
         limit: usize,
     ) -> IndexResult<Vec<(ShardId, ShardEntry)>> {
-        let entries = self.entries();
+        let entries = self.entries.lock();
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let of = entries.range((from, Bound::Unbounded)).skip_while(|(k, _)| k.segment.volume < volume);
         Ok(of.take_while(|(k, _)| k.segment.volume == volume).take(limit).map(|(k, v)| (*k, v.clone())).collect())
@@ -189,30 +184,30 @@ impl ShardIndex for MemoryIndex {
         Ok(())
     }
     fn is_new(&self) -> bool {
-        self.entries().is_empty()
+        self.entries.lock().is_empty()
     }
     fn filled(&self) -> IndexResult<()> {
         Ok(())
     }
     fn log_position(&self) -> IndexResult<LogPosition> {
-        Ok(*self.log_position.lock().expect("index lock"))
+        Ok(*self.log_position.lock())
     }
     fn complete_epoch(&self) -> IndexResult<u64> {
-        Ok(*self.complete_epoch.lock().expect("index lock"))
+        Ok(*self.complete_epoch.lock())
     }
     fn set_complete_epoch(&self, epoch: u64) -> IndexResult<()> {
-        *self.complete_epoch.lock().expect("index lock") = epoch;
+        *self.complete_epoch.lock() = epoch;
         Ok(())
     }
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()> {
-        *self.log_position.lock().expect("index lock") = position;
+        *self.log_position.lock() = position;
         Ok(())
     }
     fn free_map(&self) -> IndexResult<Option<Vec<u8>>> {
-        Ok(self.free_map.lock().expect("index lock").clone())
+        Ok(self.free_map.lock().clone())
     }
     fn set_free_map(&self, bytes: &[u8]) -> IndexResult<()> {
-        *self.free_map.lock().expect("index lock") = Some(bytes.to_vec());
+        *self.free_map.lock() = Some(bytes.to_vec());
         Ok(())
     }
     fn watermarks(&self) -> Arc<Scratch> {
