@@ -112,7 +112,7 @@ pub(crate) struct Job<'a> {
 
 /// The disks and the memory of a running repair.
 pub(crate) struct RepairPermit {
-    grant: Grant,
+    pub(crate) grant: Grant,
     /// The positions whose disks were least busy.
     pub(crate) sources: Vec<usize>,
     pub(crate) priority: Priority,
@@ -167,11 +167,6 @@ impl RepairPermit {
         timed.end(pool.env.now());
         self.grant.release_slot(Resource::Disk(holders.first.device));
         answer.and_then(|buf| if buf.len() == bytes { Ok(buf) } else { Err(NodeError::Corrupt) })
-    }
-
-    /// Releases the memory of the sources: only `bytes` of computed shards remain.
-    pub(crate) fn keep_memory(&self, bytes: u64) {
-        self.grant.keep_memory(bytes);
     }
 }
 

@@ -34,10 +34,8 @@ pub(crate) enum Own {
     Unreadable,
     /// It is nowhere: its device does not have it, or there is none.
     Missing,
-    /// Its device does not answer.
+    /// Its device does not answer, or has not answered yet.
     Offline,
-    /// Its device has not answered yet; somebody else is waiting for it.
-    Pending,
 }
 
 /// Bytes of a shard that are in memory already, verified.
@@ -97,10 +95,6 @@ impl<'a> Sources<'a> {
         sources
     }
 
-    fn start(&self, index: usize) -> Option<ShardRead> {
-        ShardRead::start(self.reading, index, self.offset, self.bytes)
-    }
-
     /// Reads until `wanted` shards are there or nobody is left to ask. Whoever is late is waited for only as long as the
     /// others are not enough; with k there, no longer than [`EXTRA_WAIT`].
     async fn gather(&mut self, wanted: usize) {
@@ -113,7 +107,7 @@ impl<'a> Sources<'a> {
             while (self.found.len() + running.len() < wanted || !is_patient)
                 && let Some(index) = self.candidates.pop_front()
             {
-                if let Some(mut read) = self.start(index) {
+                if let Some(mut read) = ShardRead::start(self.reading, index, self.offset, self.bytes) {
                     asked.push(index);
                     running.push(async move { (index, read.wait(pool).await) });
                 }
@@ -173,7 +167,7 @@ impl<'a> Sources<'a> {
         if has_bad_source || matches!(own, Own::Wrong(_) | Own::Unreadable) {
             suspects::verify(self.reading);
         }
-        let own_offline = usize::from(matches!(own, Own::Offline | Own::Missing | Own::Pending));
+        let own_offline = usize::from(matches!(own, Own::Offline | Own::Missing));
         let own_missing = usize::from(matches!(own, Own::Missing));
         let missing = self.lost.missing + own_missing;
         let silent = self.lost.offline + own_offline - missing;
@@ -261,7 +255,7 @@ fn around_bad_sectors<'a>(
                     bytes if part.holds(&bytes) => bytes,
                     bytes => rebuild(reading, &part, Own::Wrong(bytes), have).await?,
                 },
-                Own::Missing | Own::Offline | Own::Pending => rebuild(reading, &part, own.clone(), have).await?,
+                Own::Missing | Own::Offline => rebuild(reading, &part, own.clone(), have).await?,
             };
             joined[range].copy_from_slice(&bytes);
         }

@@ -65,7 +65,7 @@ pub(crate) async fn repair(
 ) -> Result<Holes, StoreError> {
     let mut changes = pool.changes();
     let repair_here = || holes::repair(Arc::clone(&pool), segment, bytes, holes.clone(), None);
-    if !pool.view().has_helpers() {
+    if pool.view().links().iter().all(|link| link.helper.is_none()) {
         return repair_here().await;
     }
     loop {
@@ -91,14 +91,10 @@ pub(crate) async fn repair(
             filled = fill => return filled,
         }
         // Many segments are under way. They make room for those that a new loss has made urgent.
-        if !is_urgent(&pool, segment, &holes) {
+        if holes::survives(&pool, segment.pg, &holes.0) > 0 {
             return Ok(holes);
         }
     }
-}
-
-fn is_urgent(pool: &Pool, segment: SegmentName, holes: &Holes) -> bool {
-    holes::survives(pool, segment.pg, &holes.0) == 0
 }
 
 /// Has a helper fill holes, and answers those that are left. `None`: it has filled none, and the owner is to try.
@@ -168,8 +164,8 @@ pub(crate) async fn help(pool: Arc<Pool>, order: Order) -> Option<Filled> {
 /// What `work` answers, if the map is that of `epoch` from its beginning to its end. It is given up with the map.
 async fn under_map<T>(pool: &Pool, epoch: Epoch, work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
-            biased;
-            () = pool.until_map(|view| view.map.epoch != epoch) => None,
-    done = work => (pool.view().map.epoch == epoch).then_some(done),
-        }
+        biased;
+        () = pool.until_map(|view| view.map.epoch != epoch) => None,
+        done = work => (pool.view().map.epoch == epoch).then_some(done),
+    }
 }

@@ -98,7 +98,7 @@ pub(crate) async fn repair(
             }
             shards => shards?,
         };
-        permit.keep_memory(possible.len() as u64 * stripe.shard_bytes());
+        permit.grant.keep_memory(possible.len() as u64 * stripe.shard_bytes());
         let claim = Claim::Repair(permit.priority);
         let puts = possible.into_iter().zip(shards).map(|(index, shard)| {
             let pool = Arc::clone(&pool);
@@ -163,7 +163,7 @@ pub(crate) async fn compute_missing(
     let permit = RepairPermit::acquire(&reading, job).await;
     let shards = rebuild(&reading, stripe, &permit, &except, &wanted, &mut damaged).await;
     have_checked(&reading, damaged);
-    permit.keep_memory(wanted.len() as u64 * stripe.shard_bytes());
+    permit.grant.keep_memory(wanted.len() as u64 * stripe.shard_bytes());
     Ok((shards?, permit))
 }
 

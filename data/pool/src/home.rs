@@ -172,9 +172,9 @@ impl SegmentStore for HomeStore {
         let view = pool.view();
         // A flush would wait for the rows on the slow disks.
         view.best_up == pool.scheme().width()
-&& view.map.journal_class.is_none()
-// When a host stops, a flush would wait until the open rows have crossed the link to the witness.
-&& (view.witness.is_none() || pool.departing.read().is_empty())
+            && view.map.journal_class.is_none()
+            // When a host stops, a flush would wait until the open rows have crossed the link to the witness.
+            && (view.witness.is_none() || pool.departing.read().is_empty())
     }
 
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {

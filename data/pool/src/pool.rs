@@ -228,9 +228,9 @@ impl Pool {
     /// What `work` answers, or `None` as soon as the map fails the condition.
     pub(crate) async fn while_map<T>(&self, holds: impl Fn(&View) -> bool, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
-        biased;
-        done = work => Some(done),
-        () = self.until_map(|view| !holds(view)) => None,
+            biased;
+            done = work => Some(done),
+            () = self.until_map(|view| !holds(view)) => None,
         }
     }
 

@@ -9,11 +9,9 @@ use crate::view::{Holders, View};
 use crate::{bucket, repair};
 use futures::future::{Either, join_all, poll_immediate, select};
 use lsm_block::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
-use std::future::poll_fn;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use xsan_env::{Buf, Moment};
 use xsan_erasure::{Piece, Stripe};
@@ -146,27 +144,18 @@ impl ShardRead {
         Some(Self { answer, bytes, started, load: link.load.begin_read() })
     }
 
-    pub(crate) fn poll_answer(&mut self, pool: &Pool, context: &mut Context<'_>) -> Poll<Result<Buf, NodeError>> {
-        let answer = ready!(self.answer.as_mut().poll(context));
-        self.note_time(pool);
-        Poll::Ready(match answer {
+    /// The answer, however long it takes. The wait can be dropped and begun again.
+    pub(crate) async fn wait(&mut self, pool: &Pool) -> Result<Buf, NodeError> {
+        let answer = self.answer.as_mut().await;
+        if let Some(started) = self.started.take()
+            && self.load.record(pool.env.now().since(started))
+        {
+            pool.refresh_late_after();
+        }
+        match answer {
             // Fewer bytes than asked for are no bytes.
             Ok(buf) if buf.len() != self.bytes => Err(NodeError::Corrupt),
             answer => answer,
-        })
-    }
-
-    /// The answer, however long it takes.
-    pub(crate) async fn wait(&mut self, pool: &Pool) -> Result<Buf, NodeError> {
-        poll_fn(|context| self.poll_answer(pool, context)).await
-    }
-
-    /// Counts the time up to now as this device's.
-    fn note_time(&mut self, pool: &Pool) {
-        let Some(started) = self.started.take() else { return };
-        let took = pool.env.now().since(started);
-        if self.load.record(took) {
-            pool.refresh_late_after();
         }
     }
 }
@@ -258,7 +247,7 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
         }
     }
     pool.stats.hedges.inc();
-    let rebuilt = pin!(degraded::rebuild(reading, unit, Own::Pending, have));
+    let rebuilt = pin!(degraded::rebuild(reading, unit, Own::Offline, have));
     let waiting = pin!(first.wait(pool));
     let (own, rebuilt) = match select(waiting, rebuilt).await {
         Either::Left((answer, rebuilt)) => {

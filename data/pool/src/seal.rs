@@ -33,7 +33,10 @@ pub(crate) async fn seal(
     let shard_bytes = stripe.shard_bytes();
     let queued = backlog::admit(&pool, segment.pg, shard_bytes).await;
     let mut memory = pool.encode_memory(shard_bytes * width as u64).await;
-    let reachable = count_up(&pool, segment, width);
+    let reachable = {
+        let view = pool.view();
+        (0..width).filter(|&index| view.up_position(segment.pg, index).is_some()).count()
+    };
     if reachable < k {
         // Before the work, not after it: the caller waits for a node and repeats.
         return Err(StoreError::TooFew { found: reachable, needed: k });
@@ -77,9 +80,4 @@ pub(crate) async fn seal(
     pool.stats.seal_bytes.add(length);
     pool.stats.holes.add(holes.len() as u64);
     Ok(pool.repairable(segment.pg, Holes(holes)))
-}
-
-fn count_up(pool: &Pool, segment: SegmentName, width: usize) -> usize {
-    let view = pool.view();
-    (0..width).filter(|&index| view.up_position(segment.pg, index).is_some()).count()
 }

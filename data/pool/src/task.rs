@@ -2,7 +2,6 @@
 
 use futures::FutureExt;
 use lsm_block::store::{StoreError, StoreResult};
-use std::future::Future;
 use tokio::sync::oneshot;
 use xsan_env::runtime::AbortOnDrop;
 use xsan_env::workers::LARGE_REQUEST_BYTES;

@@ -6,7 +6,6 @@ use crate::load::{Load, Loads};
 use crate::stand_ins::StandIns;
 use lsm_block::store::Revisions;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 use xsan_types::{DeviceId, Epoch, PgId, PoolId};
 use xsan_wire::node::{NodeApi, NodeError, NodeResult};
@@ -35,14 +34,8 @@ pub struct DeviceView {
     pub helper: Option<Arc<dyn Helper>>,
 }
 
-impl fmt::Debug for DeviceView {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DeviceView").field("domain", &self.domain).field("up", &self.up).finish_non_exhaustive()
-    }
-}
-
 /// The map of one pool under one epoch.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct PoolView {
     /// Version of the cluster map; carried by shard writes.
     pub epoch: Epoch,
@@ -292,11 +285,6 @@ impl View {
     /// Devices, ordered by id.
     pub(crate) fn links(&self) -> &[Arc<Link>] {
         &self.links
-    }
-
-    /// Whether some node takes orders.
-    pub(crate) fn has_helpers(&self) -> bool {
-        self.links.iter().any(|link| link.helper.is_some())
     }
 
     /// A device, up or not.
