@@ -188,12 +188,10 @@ impl Round<'_> {
 
     /// Changes records, unless the attempt was replaced.
     async fn change(&self, change: impl Fn(&MetaState, &mut Transaction) + Send + Sync) -> Result<(), ApiError> {
-        let changed = self.attempt.member.transact(|view, records| match self.attempt.is_current(view) {
-            true => {
-                change(view, records);
-                Ok(())
-            }
-            false => Err(MetaError::Outdated.into()),
+        let changed = self.attempt.member.transact(|view, records| {
+            self.attempt.is_current(view).ok_or(MetaError::Outdated)?;
+            change(view, records);
+            Ok(())
         });
         Ok(changed.await?)
     }
