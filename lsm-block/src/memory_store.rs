@@ -12,7 +12,7 @@ mod devices;
 mod registers;
 mod rows;
 
-pub use registers::{MemoryRegisters, RegisterFault};
+pub use registers::MemoryRegisters;
 
 use crate::store::{GroupLoss, Home, SegmentStore, StoreError, StoreResult};
 use devices::{Device, State};
@@ -145,7 +145,6 @@ impl MemoryStore {
             random: Random::new(config.seed),
             group_loss: GroupLoss::Tolerated,
             home: Home { pool: PoolId(1), ..Home::default() },
-            epoch: 1,
             test: Test::default(),
             bucket: bucket::Bucket::default(),
         };
@@ -167,11 +166,6 @@ impl MemoryStore {
     /// All devices, in order.
     pub fn devices(&self) -> Vec<DeviceId> {
         self.state().order.clone()
-    }
-
-    /// Whether the device answers.
-    pub fn is_up(&self, device: DeviceId) -> bool {
-        self.state().device(device).up
     }
 
     /// The storage process ends: calls in flight are lost, completed writes stay.
@@ -231,29 +225,22 @@ impl MemoryStore {
         self.state().test.dead_disks.insert(device);
     }
 
-    /// Whether a device is being emptied: it carries no new members.
-    pub fn set_leaving(&self, device: DeviceId, leaving: bool) {
-        self.change(
-            |state| if leaving { state.test.leaving.insert(device) } else { state.test.leaving.remove(&device) },
-        );
+    /// A device is being emptied: it carries no new members.
+    pub fn set_leaving(&self, device: DeviceId) {
+        self.change(|state| state.test.leaving.insert(device));
     }
 
     /// Announces that the host of a device is about to stop. That is no change of the map.
-    pub fn set_departing(&self, device: Option<DeviceId>) {
-        self.state().test.departing = device;
+    pub fn set_departing(&self, device: DeviceId) {
+        self.state().test.departing = Some(device);
     }
 
-    /// A position of all groups moves: its shards are still at the device that comes so many places after its own. `None`: the move is
-    /// done, and they are at their places.
-    pub fn move_position(&self, index: ShardIndex, behind: Option<usize>) {
+    /// A position of all groups moves: its shards are still at the device that comes so many places after its own.
+    pub fn move_position(&self, index: ShardIndex, behind: usize) {
         self.change(|state| {
             for group in 0..state.groups() {
-                let at =
-                    behind.map(|behind| state.order[(group as usize + index.0 as usize + behind) % state.order.len()]);
-                match at {
-                    Some(device) => state.test.before.insert((group, index.0), device),
-                    None => state.test.before.remove(&(group, index.0)),
-                };
+                let device = state.order[(group as usize + index.0 as usize + behind) % state.order.len()];
+                state.test.before.insert((group, index.0), device);
             }
         });
     }
@@ -455,11 +442,7 @@ impl MemoryStore {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) {
-        {
-            let mut state = self.state();
-            change(&mut state);
-            state.epoch += 1;
-        }
+        change(&mut self.state());
         self.0.changes.send_modify(|count| *count += 1);
     }
 

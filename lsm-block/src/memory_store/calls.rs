@@ -297,7 +297,7 @@ impl SegmentStore for MemoryStore {
     }
 
     fn map_epoch(&self) -> Epoch {
-        Epoch(self.state().epoch)
+        Epoch(1 + *self.0.changes.borrow())
     }
 
     fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>> {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::{Buf, BufMut};
 use xsan_types::{
     ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, MemberState, OpenReplica, Random,
-    RegisterView, Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId, crc32c,
+    RegisterView, Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId, VolumeState, crc32c,
 };
 
 /// Open replicas are reserved in pieces of this many bytes; what was never written there is a previous tenant's.
@@ -104,6 +104,7 @@ pub(super) struct Member {
     pub(super) replicas: BTreeMap<SegmentName, Replica>,
 }
 
+#[derive(Default)]
 pub(super) struct Device {
     pub(super) up: bool,
     pub(super) incarnation: Incarnation,
@@ -115,13 +116,7 @@ pub(super) struct Device {
 
 impl Device {
     pub(super) fn new(incarnation: u64) -> Self {
-        Self {
-            up: true,
-            incarnation: Incarnation(incarnation),
-            boot: 0,
-            members: BTreeMap::new(),
-            closed: BTreeMap::new(),
-        }
+        Self { up: true, incarnation: Incarnation(incarnation), ..Self::default() }
     }
 
     pub(super) fn runs(&self, incarnation: Incarnation) -> bool {
@@ -154,7 +149,6 @@ pub(super) struct State {
     pub(super) random: Random,
     pub(super) group_loss: GroupLoss,
     pub(super) home: Home,
-    pub(super) epoch: u64,
     pub(super) test: Test,
     pub(super) bucket: Bucket,
 }
@@ -239,7 +233,10 @@ impl State {
 
     /// P7: only what a registered checkpoint decides may be trimmed.
     pub(super) fn check_decided(&self, volume: VolumeId, number: u64) {
-        if let Some(border) = self.test.registers.as_ref().and_then(|registers| registers.border(volume)) {
+        let register = self.test.registers.as_ref().and_then(|registers| registers.get(volume));
+        // Everything of a deleted volume may go.
+        if let Some(register) = register.filter(|register| register.state == VolumeState::Open) {
+            let border = register.checkpoint.map_or(0, |checkpoint| checkpoint.border);
             assert!(number < border, "segment {number} of {volume} is not decided: the registered border is {border}");
         }
     }

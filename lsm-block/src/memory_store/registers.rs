@@ -1,22 +1,13 @@
-//! Volume registers in memory: the rules of P2, with answers that get lost.
+//! Volume registers in memory: the rules of P2, with requests that get lost.
 
 use crate::store::Registers;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{
     BLOCK_BYTES, ChangeToken, CheckpointRef, Generation, JournalSet, Register, RegisterChange, RegisterError, SetId,
     VolumeId, VolumeState,
 };
-
-/// What happens to a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RegisterFault {
-    /// It is decided; nobody hears the answer.
-    LoseAnswer,
-    /// It never arrives.
-    LoseRequest,
-}
 
 struct Entry {
     register: Register,
@@ -30,7 +21,8 @@ struct Entry {
 struct State {
     volumes: BTreeMap<VolumeId, Entry>,
     changes: u64,
-    planned: BTreeMap<u64, RegisterFault>,
+    /// The changes that never arrive, by their count.
+    lost: BTreeSet<u64>,
     down: bool,
     suspects: BTreeMap<VolumeId, String>,
     source_blocks: BTreeMap<VolumeId, u64>,
@@ -87,20 +79,11 @@ impl MemoryRegisters {
         self.state().volumes.get(&volume).map(|entry| entry.register.clone())
     }
 
-    /// Border of the registered checkpoint; `None` when everything may go (the volume is deleted) or is unknown here.
-    pub fn border(&self, volume: VolumeId) -> Option<u64> {
-        let register = self.get(volume)?;
-        match register.state {
-            VolumeState::Deleted => None,
-            VolumeState::Open => Some(register.checkpoint.map_or(0, |checkpoint| checkpoint.border)),
-        }
-    }
-
-    /// Plans a fault for the change that is `after` changes away: 0 is the next one.
-    pub fn plan(&self, after: u64, fault: RegisterFault) {
+    /// The change that is `after` changes away never arrives: 0 is the next one.
+    pub fn lose_request(&self, after: u64) {
         let mut state = self.state();
         let at = state.changes + after;
-        state.planned.insert(at, fault);
+        state.lost.insert(at);
     }
 
     /// Changes that were asked for so far, answered or not.
@@ -260,22 +243,15 @@ impl Registers for MemoryRegisters {
         let mut state = self.state();
         state.changes += 1;
         let at = state.changes - 1;
-        let fault = state.planned.remove(&at);
-        if state.down || fault == Some(RegisterFault::LoseRequest) {
+        if state.lost.remove(&at) || state.down {
             return Box::pin(async { Err(RegisterError::NoAnswer) });
         }
         let Some(entry) = state.volumes.get_mut(&volume) else {
             return Box::pin(async { Err(RegisterError::NotFound) });
         };
-        let result = match entry.answers.get(&token.0) {
-            Some(answer) => answer.clone(),
-            None => {
-                let answer = decide(entry, volume, generation, version, change);
-                entry.answers.insert(token.0, answer.clone());
-                answer
-            }
-        };
-        let result = if fault.is_some() { Err(RegisterError::NoAnswer) } else { result };
+        let first = entry.answers.get(&token.0).cloned();
+        let result = first.unwrap_or_else(|| decide(entry, volume, generation, version, change));
+        entry.answers.insert(token.0, result.clone());
         Box::pin(async move { result })
     }
 }

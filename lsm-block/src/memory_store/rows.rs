@@ -72,10 +72,6 @@ impl RowSegment {
 }
 
 impl State {
-    pub(super) fn row_bytes(&self) -> u64 {
-        self.scheme.k() as u64 * UNIT_BYTES
-    }
-
     /// Rows that a device holds of a volume.
     pub(super) fn open_shards(&self, device: DeviceId, volume: VolumeId) -> Vec<HeldShard> {
         let of_volume = self.rows.iter().filter(|(segment, _)| segment.volume == volume);
@@ -114,8 +110,7 @@ impl State {
 
     /// Whether its device is up, and has been since it was opened there.
     fn is_live(&self, position: &Position) -> bool {
-        let device = self.device(position.device);
-        !position.lost && device.up && device.incarnation == position.incarnation
+        !position.lost && self.device(position.device).runs(position.incarnation)
     }
 
     /// The first position that cannot take a write any more.
@@ -143,7 +138,7 @@ impl State {
     }
 
     pub(super) fn read_rows(&self, read: &SegmentRead) -> Result<Buf, StoreError> {
-        let row_bytes = self.row_bytes();
+        let row_bytes = self.scheme.k() as u64 * UNIT_BYTES;
         assert!(read.segment_bytes.is_multiple_of(row_bytes), "open rows are read as whole rows");
         let rows = &self.rows[&read.segment];
         let end = read.offset + u64::from(read.length);

@@ -188,9 +188,8 @@ fn a_register_answers_a_repeated_change_as_the_first_time() {
     let registers = MemoryRegisters::new();
     registers.create(VOLUME, 1 << 20);
     let take = |token| registers.change(VOLUME, Generation(0), 0, ChangeToken(token), RegisterChange::Take);
-    registers.plan(0, RegisterFault::LoseAnswer);
-    registers.plan(1, RegisterFault::LoseRequest);
-    assert_eq!(now(take(1)), Err(RegisterError::NoAnswer));
+    registers.lose_request(1);
+    assert_eq!(now(take(1)).unwrap().generation, Generation(1));
     assert_eq!(now(take(1)), Err(RegisterError::NoAnswer));
     assert_eq!(now(take(1)).unwrap().generation, Generation(1));
     assert_eq!(now(take(2)).unwrap().generation, Generation(2));

@@ -539,7 +539,7 @@ async fn assert_planned_set_is_avoided(fail: impl FnOnce(&Rig, xsan_types::Devic
     rig.until_whole(&volume).await;
     let members = || volume.status().members.iter().map(|member| member.device).collect::<Vec<_>>();
     let leaving = members()[0];
-    rig.store.set_leaving(leaving, true);
+    rig.store.set_leaving(leaving);
     let planned = rig.store.plan_set(rig::VOLUME, &[]).expect("a set");
     fail(&rig, *planned.iter().find(|device| !members().contains(device)).expect("a new member"));
     let moved = async {
@@ -590,7 +590,7 @@ fn a_checkpoint_that_was_sealed_with_positions_missing_is_made_whole_without_fur
 #[test]
 fn a_shard_that_waits_at_its_old_place_is_not_missing_and_one_that_is_nowhere_is() {
     with_segments(async |rig, volume| {
-        rig.store.move_position(ShardIndex(1), Some(3));
+        rig.store.move_position(ShardIndex(1), 3);
         let moving = rig.store.map_epoch();
         rig.until(volume, |status| status.checked_epoch >= moving).await;
         assert_eq!((volume.status().segments_with_holes, rig.store.repairs()), (0, 0), "it is going to be carried");
@@ -604,7 +604,7 @@ fn a_shard_that_waits_at_its_old_place_is_not_missing_and_one_that_is_nowhere_is
 #[test]
 fn a_shard_at_its_old_place_is_missing_if_stale_rows_at_its_place_hide_it() {
     with_segments(async |rig, volume| {
-        rig.store.move_position(ShardIndex(1), Some(3));
+        rig.store.move_position(ShardIndex(1), 3);
         rig.store.leave_rows(ShardIndex(1));
         rig.until(volume, |status| status.segments_with_holes == 0 && rig.store.repairs() > 0).await;
     });
@@ -669,7 +669,7 @@ fn a_journal_set_leaves_a_device_that_is_emptied_while_guests_write() {
                 let offset = u64::from(round) * BLOCK_BYTES;
                 volume.write(offset, Buf::copied(&vec![round; block]), false).await.expect("no guest notices");
                 if round == 20 {
-                    rig.store.set_leaving(left, true);
+                    rig.store.set_leaving(left);
                 }
                 tokio::task::yield_now().await;
             }
@@ -712,7 +712,7 @@ fn guests_do_not_wait_for_the_metadata_because_a_device_is_to_be_left() {
     with_segments(async |rig, volume| {
         let left = volume.status().members[0].device;
         rig.registers.set_down(true);
-        rig.store.set_leaving(left, true);
+        rig.store.set_leaving(left);
         for round in 1..=30u8 {
             let write = volume.write(0, Buf::copied(&vec![round; BLOCK_BYTES as usize]), false);
             let written = rig.env.timeout(Duration::from_secs(2), write).await;

@@ -104,7 +104,7 @@ fn a_busy_journal_leaves_a_departing_host_without_a_copy() {
     in_jumping_time(async |env| {
         let (rig, volume) = with_journal(&env, true).await;
         let departing = volume.status().members[0].device;
-        rig.store.set_departing(Some(departing));
+        rig.store.set_departing(departing);
         assert!(volume.is_journal_moving());
         volume.review_set();
         let guest = async {
@@ -126,7 +126,7 @@ fn a_busy_journal_leaves_a_departing_host_without_a_copy() {
 fn guests_continue_while_the_rest_of_the_journal_cannot_be_sealed() {
     in_jumping_time(async |env| {
         let (rig, volume) = with_journal(&env, true).await;
-        rig.store.set_departing(Some(volume.status().members[0].device));
+        rig.store.set_departing(volume.status().members[0].device);
         volume.review_set();
         // One write arrives during the first seal, and its own seal finds no space.
         while rig.store.segments(crate::rig::VOLUME).is_empty() {

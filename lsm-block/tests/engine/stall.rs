@@ -3,7 +3,7 @@
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE};
 use futures::future::join_all;
-use lsm_block::memory_store::{Fault, RegisterFault};
+use lsm_block::memory_store::Fault;
 use lsm_block::{AckPolicy, Health, Piece, Volume, VolumeError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -56,7 +56,7 @@ fn a_checkpoint_is_made_that_is_asked_for_while_another_is_being_pinned() {
         let volume = rig.open().await;
         volume.write(0, Buf::copied(&[5; 4096]), false).await.expect("a write");
         // The first change registers the checkpoint, the second one pins it.
-        rig.registers.plan(1, RegisterFault::LoseRequest);
+        rig.registers.lose_request(1);
         let pin = volume.pin();
         env.sleep(Duration::from_millis(1)).await;
         in_time(&env, "a checkpoint", volume.checkpoint()).await.expect("it is made");
