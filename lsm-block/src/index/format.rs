@@ -6,6 +6,7 @@
 use super::entry::{IndexError, LBA_MAX, NUMBER_MAX, POSITIONS_MAX, PageError};
 use super::origins::{ORIGINS_MAX, Origin, Origins};
 use super::packed::Packed;
+use crate::segment::record::put;
 use crate::segment::tags::Protection;
 use std::ops::Range;
 use xsan_types::bytes::{Reader, u16_at, u32_at, u64_at};
@@ -259,10 +260,6 @@ pub fn encode<const N: usize>(kind: PageKind, level: u8, at: Location, rows: &[[
     let crc = crc32c(&out);
     put(&mut out, CRC_AT, &crc.0.to_le_bytes());
     out
-}
-
-fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
-    out[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
 /// Verifies what pages and roots have in common, given where their length and their checksum are. `bytes` has a whole header.

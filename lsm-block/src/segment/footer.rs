@@ -87,7 +87,7 @@ impl Footer {
         out.extend_from_slice(&(self.crcs.len() as u32).to_le_bytes());
         out.resize(start + FIXED_BYTES, 0);
         for entry in &self.entries {
-            let kind = u64::from(entry.kind.code());
+            let kind = entry.kind as u64;
             assert!(entry.lba.0 < 1 << 56, "volumes have fewer than 2^56 blocks");
             out.extend_from_slice(&(entry.lba.0 | kind << 56).to_le_bytes());
             out.extend_from_slice(&entry.count.to_le_bytes());

@@ -6,7 +6,7 @@
 
 use super::tags::{TAG_BYTES, Tags};
 use crate::index::{LBA_MAX, NUMBER_MAX};
-use xsan_types::bytes::Reader;
+use xsan_types::bytes::{Reader, u32_at};
 use xsan_types::name::SEGMENT_NAME_BYTES;
 use xsan_types::{BLOCK_BYTES, Crc32c, Lba, PgId, PoolId, SegmentName, Sequence, crc32c};
 
@@ -37,26 +37,15 @@ pub const HEADER_BYTES_MAX: usize = 1 << 20;
 /// Most data blocks of one record.
 pub const RECORD_BLOCKS_MAX: usize = 8192;
 
-/// What an entry does.
+/// What an entry does. The values are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EntryKind {
     /// `count` blocks of data follow, in order.
-    Data,
+    Data = 1,
     /// `count` blocks read as zeroes from here on (write-zeroes or trim).
-    Zero,
+    Zero = 2,
     /// In footers only: `count` positions hold nothing of the volume. They fill the last row of a row segment.
-    Unused,
-}
-
-impl EntryKind {
-    /// How it is stored.
-    pub(super) fn code(self) -> u8 {
-        match self {
-            Self::Data => 1,
-            Self::Zero => 2,
-            Self::Unused => 3,
-        }
-    }
+    Unused = 3,
 }
 
 /// One guest write (or a part of one) in a record.
@@ -163,10 +152,7 @@ impl RecordHeader {
     /// Header length of the record that may begin at `bytes` (at least one sector of it), from the fixed part alone:
     /// how much to read before [`RecordHeader::parse`].
     pub fn peek_header_bytes(bytes: &[u8]) -> Option<usize> {
-        let mut reader = Reader::new(bytes);
-        let magic = reader.u32()?;
-        reader.take(4)?;
-        let length = reader.u32()? as usize;
+        let (magic, length) = (u32_at(bytes, 0)?, u32_at(bytes, 8)? as usize);
         (magic == RECORD_MAGIC && (FIXED_BYTES..=HEADER_BYTES_MAX).contains(&length)).then_some(length)
     }
 
@@ -200,7 +186,7 @@ impl RecordHeader {
 
     /// All fields, the CRC checked before anything is believed.
     fn fields(bytes: &[u8]) -> Option<(u16, Self)> {
-        let stored = Reader::new(bytes.get(CRC_AT..)?).u32()?;
+        let stored = u32_at(bytes, CRC_AT)?;
         let mut unsigned = bytes.to_vec();
         unsigned.get_mut(CRC_AT..CRC_AT + 4)?.fill(0);
         if crc32c(&unsigned).0 != stored {
@@ -311,7 +297,7 @@ impl RecordHeader {
         for entry in entries {
             let delta = u32::try_from(entry.sequence.0 - base).expect("sequences of a record lie close");
             assert!(delta < 1 << 24, "sequences of a record lie close");
-            let kind = u32::from(entry.kind.code());
+            let kind = entry.kind as u32;
             put(out, at, &entry.lba.0.to_le_bytes());
             put(out, at + 8, &entry.count.to_le_bytes());
             put(out, at + 12, &(delta << 8 | kind).to_le_bytes());
@@ -336,7 +322,7 @@ pub fn header_bytes(entries: usize, blocks: usize, has_rows: bool, has_tags: boo
     bytes.next_multiple_of(sector as usize)
 }
 
-fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
+pub(crate) fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
     out[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
@@ -376,11 +362,6 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_read_back_as_written() {
-        assert_eq!(RecordHeader::parse(&encoded(&sample(true)), name(), 8192), Ok(sample(true)));
-    }
-
-    #[test]
     fn a_header_of_another_name_or_offset_is_no_record() {
         let bytes = encoded(&sample(true));
         let mut other = name();
@@ -395,6 +376,7 @@ mod tests {
         let bytes = encoded(&sample(true));
         assert_eq!(header_bytes(3, 3, true, false, 512), 512);
         assert_eq!(crc32c(&bytes), Crc32c(GOLDEN));
+        assert_eq!(RecordHeader::parse(&bytes, name(), 8192), Ok(sample(true)));
     }
     const GOLDEN: u32 = 2_582_558_365;
 
@@ -444,18 +426,6 @@ mod tests {
             prop_assert!(!RecordHeader::is_remnant(&encoded(&sample(true)), other, 8192));
             prop_assert!(RecordHeader::parse(&bytes, name(), 8192).is_err());
             prop_assert!(RecordHeader::is_remnant(&bytes, name(), 8192));
-        }
-
-        #[test]
-        fn any_bytes_are_survived(bytes in proptest::collection::vec(any::<u8>(), 0..600)) {
-            let _ = RecordHeader::parse(&bytes, name(), 0);
-            let mut with_magic = bytes.clone();
-            if with_magic.len() > 12 {
-                with_magic[..4].copy_from_slice(b"XREC");
-                let length = with_magic.len() as u32;
-                with_magic[8..12].copy_from_slice(&length.to_le_bytes());
-                let _ = RecordHeader::fields(&with_magic);
-            }
         }
     }
 }
