@@ -69,7 +69,7 @@ impl Index {
         let mut state = self.state();
         state.segments.note_cold(number);
         state.segments.add_up();
-        state.usage.ledger.note_removed(number);
+        state.ledger.note_removed(number);
         state.add_up_changes();
     }
 

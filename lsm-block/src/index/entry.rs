@@ -51,6 +51,14 @@ impl Change {
         version
     }
 
+    /// The blocks that it changes.
+    pub(crate) fn range(&self) -> BlockRange {
+        match *self {
+            Self::Data { lba, .. } => BlockRange { start: lba, count: 1 },
+            Self::Zero { range, .. } => range,
+        }
+    }
+
     /// The segment whose log holds it.
     pub fn number(&self) -> u64 {
         match *self {

@@ -205,10 +205,10 @@ impl State {
     /// Adds up the changed parts: all of a short list, and otherwise a slice.
     pub(super) fn add_up_changes(&mut self) {
         let (is_short, is_large) = (self.is_list_short(), self.is_large());
-        if std::mem::replace(&mut self.usage.ledger.is_large, is_large) != is_large || is_short {
-            self.usage.ledger.outdate();
+        if std::mem::replace(&mut self.ledger.is_large, is_large) != is_large || is_short {
+            self.ledger.outdate();
         }
-        self.usage.ledger.index = self.index_figures();
+        self.ledger.index = self.index_figures();
         self.add_up_parts(if is_short { usize::MAX } else { self.policy.slice_lines() });
     }
 
@@ -216,23 +216,23 @@ impl State {
     fn add_up_parts(&mut self, lines_max: usize) -> bool {
         let mut lines = 0;
         while lines < lines_max
-            && let Some(first) = self.usage.ledger.next_queued()
+            && let Some(first) = self.ledger.next_queued()
         {
-            self.usage.ledger.take(first);
+            self.ledger.take(first);
             self.resize_part(first);
-            let (mut part, numbers) = (Part::default(), self.usage.ledger.numbers(first));
+            let (mut part, numbers) = (Part::default(), self.ledger.numbers(first));
             lines += self.segments.lines_in(&numbers).len().max(1);
             for one in self.stored_in(&numbers) {
                 self.add_segment(&mut part, &one);
                 lines += one.members;
             }
-            self.usage.ledger.put(first, part);
+            self.ledger.put(first, part);
         }
         #[cfg(test)]
         {
-            self.usage.ledger.summed_lines += lines as u64;
+            self.ledger.summed_lines += lines as u64;
         }
-        let ledger = &mut self.usage.ledger;
+        let ledger = &mut self.ledger;
         if ledger.queue.is_empty() {
             ledger.lagging_blocks = 0;
         }
@@ -241,7 +241,7 @@ impl State {
 
     /// Joins a small part with the next one, or cuts off the rest of a large one.
     fn resize_part(&mut self, first: u64) {
-        let (size, ledger) = (self.part_lines(), &mut self.usage.ledger);
+        let (size, ledger) = (self.part_lines(), &mut self.ledger);
         if let Some(next) = ledger.after(first)
             && self.segments.lines_in(&ledger.numbers(first)).len() < size / 2
         {
@@ -306,7 +306,7 @@ impl State {
             return (vec![RangeInclusive::new(0, u64::MAX)], 1);
         }
         let (border, count) = (self.roots.root.border, self.policy.slice_lines() / 2 / self.part_lines());
-        let ledger = &mut self.usage.ledger;
+        let ledger = &mut self.ledger;
         ledger.samples += 1;
         let is_eligible = |part: &Part| match of {
             Sample::Lines => true,
@@ -335,7 +335,7 @@ impl State {
 impl Index {
     /// Whether [`Index::add_up`] has work.
     pub(crate) fn has_lagging_figures(&self) -> bool {
-        !self.state().usage.ledger.queue.is_empty()
+        !self.state().ledger.queue.is_empty()
     }
 
     /// Brings the figures of a long list up to date, one slice at a time.

@@ -82,6 +82,7 @@ use damage::Damage;
 pub(crate) use delta::Delta;
 use delta::REGION_BLOCKS;
 use format::{LiveRow, Location, PAGE_ALIGN, Root};
+use ledger::Ledger;
 use lookup::{InDelta, Runs, Sweep};
 use origins::Origins;
 use pages::{Held as HeldPages, Pages, Roots};
@@ -92,7 +93,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
-use usage::Usage;
+use usage::Counted;
 use xsan_types::{BlockRange, CheckpointRef, PgId, SealedSegment, SegmentName, ShardIndex, Version, VolumeId};
 
 /// Pieces of an allocation map worked out under one lock.
@@ -138,7 +139,9 @@ struct State {
     segments: Segments,
     /// Whatever they need stays listed.
     pins: Pins,
-    usage: Usage,
+    /// What is known of the pins, by the numbers of their roots.
+    counted: BTreeMap<u64, Counted>,
+    ledger: Ledger,
     scanned: Scanned,
     policy: Policy,
     /// A compaction step has made as much garbage of inner pages as it has freed, and no entry has changed since.
@@ -495,7 +498,7 @@ impl Index {
     /// Bytes that cleaning could give back.
     pub fn garbage_bytes(&self) -> u64 {
         let state = self.state();
-        state.segments.dead_bytes(state.newer_blocks()).saturating_sub(state.usage.ledger.figures().held_bytes)
+        state.segments.dead_bytes(state.newer_blocks()).saturating_sub(state.ledger.figures().held_bytes)
     }
 
     /// Whatever these checkpoints need stays listed from the next one on.
@@ -556,7 +559,7 @@ impl Index {
     pub fn memory(&self) -> usize {
         let (delta, state) = (self.delta_bytes(), self.state());
         let roots = state.roots.root.list_pages().count() * 48 + state.roots.segments.len() * 160;
-        size_of::<Self>() + delta + state.segments.memory() + state.usage.ledger.memory() + roots
+        size_of::<Self>() + delta + state.segments.memory() + state.ledger.memory() + roots
     }
 
     /// The installed checkpoint.
@@ -618,10 +621,10 @@ impl Index {
         let border = roots.root.border;
         let written = state.frozen.as_ref().map_or(0, |frozen| frozen.len() as u64);
         let dropped = state.segments.entries().saturating_add(written).saturating_sub(list.tally.entries);
-        state.usage.ledger.note_dropped(dropped);
+        state.ledger.note_dropped(dropped);
         state.segments.clean_from = roots.root.clean_from;
         state.segments.install(&list, roots.segments.clone());
-        let (passed, ledger) = (state.roots.root.border..=u64::MAX, &mut state.usage.ledger);
+        let (passed, ledger) = (state.roots.root.border..=u64::MAX, &mut state.ledger);
         ledger.note_changed(passed);
         let changed = list.changed.iter().filter(|one| !one.line.is_member());
         changed.for_each(|one| ledger.note_changed(one.line.number..=one.line.number));

@@ -44,7 +44,7 @@ impl Index {
         let (built, at) = self.finish_build(next, writer).await?;
         let mut state = self.state();
         state.forget_scans();
-        state.usage.ledger.outdate();
+        state.ledger.outdate();
         state.built = Some(built);
         Ok(at)
     }

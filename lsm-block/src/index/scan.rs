@@ -110,7 +110,7 @@ impl State {
     pub(super) fn scanned(&mut self, target: ScanTarget) -> Option<&mut Scanned> {
         match target {
             ScanTarget::Installed => Some(&mut self.scanned),
-            ScanTarget::Pin(pin) => self.usage.counted.get_mut(&pin.segment.number).map(|counted| &mut counted.scanned),
+            ScanTarget::Pin(pin) => self.counted.get_mut(&pin.segment.number).map(|counted| &mut counted.scanned),
         }
     }
 
@@ -153,7 +153,7 @@ impl State {
             ScanTarget::Installed => self.segments.set_visible(|number| tally.count(number)),
             ScanTarget::Pin(pin) => {
                 let counts =
-                    self.usage.counted.get_mut(&pin.segment.number).into_iter().flat_map(|counted| &mut counted.live);
+                    self.counted.get_mut(&pin.segment.number).into_iter().flat_map(|counted| &mut counted.live);
                 counts.for_each(|(number, live)| *live = tally.count(*number).map_or(*live, u64::from));
             }
         }

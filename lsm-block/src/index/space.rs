@@ -56,17 +56,17 @@ impl State {
 
     /// The counted bytes that a change of the volume can make garbage.
     fn unpinned_bytes(&self) -> u64 {
-        let Figures { counted_bytes, garbage_bytes, .. } = self.usage.ledger.figures();
-        let pinned = self.pins.all().iter().map(|pin| self.usage.ledger.pinned_bytes(pin.segment.number));
+        let Figures { counted_bytes, garbage_bytes, .. } = self.ledger.figures();
+        let pinned = self.pins.all().iter().map(|pin| self.ledger.pinned_bytes(pin.segment.number));
         pinned.fold(counted_bytes.saturating_sub(garbage_bytes), u64::saturating_sub)
     }
 
     /// How much garbage a scan of each checkpoint may find.
     pub(super) fn hidden_bytes(&self) -> Vec<(ScanTarget, u64)> {
-        let ledger = &self.usage.ledger;
+        let ledger = &self.ledger;
         let pins = self.pins.all().iter().filter_map(|pin| {
             let root = pin.segment.number;
-            Some((ScanTarget::Pin(*pin), self.usage.counted.get(&root)?.scanned.hiding(), ledger.pinned_bytes(root)))
+            Some((ScanTarget::Pin(*pin), self.counted.get(&root)?.scanned.hiding(), ledger.pinned_bytes(root)))
         });
         let all = pins.chain([(ScanTarget::Installed, self.scanned.hiding(), ledger.figures().counted_bytes)]);
         all.map(|(target, hiding, most)| (target, hiding.bytes(self.block_bytes()).min(most))).collect()
@@ -76,7 +76,7 @@ impl State {
         let changes =
             Hiding::of_delta(&self.active).plus(self.frozen.as_deref().map(Hiding::of_delta).unwrap_or_default());
         let replaced = |changes: Hiding| changes.bytes(self.block_bytes()).min(self.unpinned_bytes());
-        let counted_bytes = self.usage.ledger.figures().counted_bytes;
+        let counted_bytes = self.ledger.figures().counted_bytes;
         let new = self.segments.stored_bytes().saturating_sub(counted_bytes).saturating_add(open_bytes);
         // A write makes one block garbage, which is either new or counted.
         new.max(replaced(Hiding { zeroed: 0, ..changes })).saturating_add(replaced(Hiding { written: 0, ..changes }))
@@ -87,10 +87,10 @@ impl Index {
     /// `open_bytes`: the size of the segments that are not listed yet.
     pub(crate) fn space_use(&self, open_bytes: u64) -> SpaceUse {
         let state = self.state();
-        let Figures { garbage_bytes, reclaimable_bytes, .. } = state.usage.ledger.figures();
+        let Figures { garbage_bytes, reclaimable_bytes, .. } = state.ledger.figures();
         let needed_bytes = state.segments.stored_bytes().saturating_sub(garbage_bytes).saturating_add(open_bytes);
         let hidden = state.hidden_bytes().into_iter().map(|(_, bytes)| bytes);
-        let unregistered = state.unregistered_bytes(open_bytes).saturating_add(state.usage.ledger.lagging_bytes());
+        let unregistered = state.unregistered_bytes(open_bytes).saturating_add(state.ledger.lagging_bytes());
         let uncounted_bytes = hidden.fold(unregistered, u64::saturating_add).min(needed_bytes);
         SpaceUse { needed_bytes, uncounted_bytes, reclaimable_bytes }
     }
@@ -107,7 +107,7 @@ impl Index {
 
     /// How much garbage the mean sizes of compressed blocks may hide.
     pub(crate) fn doubtful_bytes(&self) -> u64 {
-        self.state().usage.ledger.figures().doubtful_bytes
+        self.state().ledger.figures().doubtful_bytes
     }
 
     /// The segments that cleaning can free, with or without garbage, the oldest first. Of a long list, a sample.

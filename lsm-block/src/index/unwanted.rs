@@ -21,13 +21,9 @@ pub struct Elsewhere {
 }
 
 impl Index {
-    /// From the next checkpoint on the index has no page in segments of other volumes.
-    pub fn flatten(&self) {
-        self.state().flattens = true;
-    }
-
-    pub(crate) fn stop_flattening(&self) {
-        self.state().flattens = false;
+    /// Whether the index has no page in segments of other volumes from the next checkpoint on.
+    pub(crate) fn set_flattening(&self, flattens: bool) {
+        self.state().flattens = flattens;
     }
 
     /// New segments are in `home`, and those of the index possibly in `index_pool`.

@@ -4,7 +4,6 @@
 //! References to a segment only become fewer, so the first pin after it needs all that the later ones need. Its live list has the count.
 
 use super::entry::IndexError;
-use super::ledger::Ledger;
 use super::scan::Scanned;
 use super::segments::Line;
 use super::{Held, Index, State, live_pages};
@@ -23,14 +22,6 @@ pub(super) struct Counted {
     pub scanned: Scanned,
     /// By number.
     pub live: Vec<(u64, u64)>,
-}
-
-/// What is known of the pins, and the sums that follow from it.
-#[derive(Default)]
-pub(super) struct Usage {
-    /// By the number of the pin's root.
-    pub counted: BTreeMap<u64, Counted>,
-    pub ledger: Ledger,
 }
 
 /// A data segment of the volume that is stored on devices, with the sums over its members.
@@ -86,7 +77,7 @@ impl State {
     fn uncounted(&self) -> impl Iterator<Item = (CheckpointRef, u64)> {
         let pins = self.pins.all().iter().enumerate();
         let is_missing = |(pin, from): &(CheckpointRef, u64)| {
-            self.usage.counted.get(&pin.segment.number).is_none_or(|counted| counted.from > *from)
+            self.counted.get(&pin.segment.number).is_none_or(|counted| counted.from > *from)
         };
         pins.map(|(index, pin)| (*pin, self.counted_from(index))).filter(is_missing)
     }
@@ -100,8 +91,7 @@ impl State {
         let pins = self.pins.all();
         let count = |index: usize| {
             let Some(pin) = pins.get(index) else { return Some(0) };
-            let Counted { live, .. } =
-                self.usage.counted.get(&pin.segment.number).filter(|it| it.from <= line.number)?;
+            let Counted { live, .. } = self.counted.get(&pin.segment.number).filter(|it| it.from <= line.number)?;
             Some(live.binary_search_by_key(&line.number, |(number, _)| *number).map_or(0, |at| live[at].1))
         };
         let index = pins.partition_point(|pin| pin.border <= line.number);
@@ -137,7 +127,7 @@ impl State {
 
     /// Updates the figures after a change that can affect any segment, such as one of the pins or their counts.
     pub(super) fn update_usage(&mut self) {
-        self.usage.counted.retain(|root, _| !self.pins.within(*root..=*root).is_empty());
+        self.counted.retain(|root, _| !self.pins.within(*root..=*root).is_empty());
         let installed = self.uncounted().find(|(pin, _)| Some(*pin) == self.roots.at);
         if let Some((pin, from)) = installed {
             let mut scanned = self.scanned.clone();
@@ -145,9 +135,9 @@ impl State {
             scanned.bitmaps.clear();
             let lines = self.segments.lines_in(&(from..=u64::MAX)).iter();
             let live = lines.map(|line| (line.number, line.referenced())).collect();
-            self.usage.counted.insert(pin.segment.number, Counted { from, live, scanned });
+            self.counted.insert(pin.segment.number, Counted { from, live, scanned });
         }
-        self.usage.ledger.outdate();
+        self.ledger.outdate();
         self.add_up_changes();
     }
 
@@ -179,18 +169,18 @@ impl State {
 impl Index {
     /// Stored bytes of the blocks and index segments that only pins need, before redundancy.
     pub fn held_bytes(&self) -> u64 {
-        self.state().usage.ledger.figures().held_bytes
+        self.state().ledger.figures().held_bytes
     }
 
     /// Garbage that cleaning cannot reclaim, because pins need other blocks of its segments and these cannot be packed.
     pub fn pinned_garbage_bytes(&self) -> u64 {
-        self.state().usage.ledger.figures().pinned_garbage_bytes
+        self.state().ledger.figures().pinned_garbage_bytes
     }
 
     /// What pins hold, as of the last checkpoint.
     pub fn held(&self) -> Held {
         let state = self.state();
-        Held { bytes: state.usage.ledger.figures().held_bytes, alone: state.held_alone() }
+        Held { bytes: state.ledger.figures().held_bytes, alone: state.held_alone() }
     }
 
     pub(crate) fn has_uncounted_pins(&self) -> bool {
@@ -211,7 +201,7 @@ impl Index {
                 let reads: Vec<_> = pins.iter().map(|&(pin, from)| self.read_counts(pin, from)).collect();
                 for ((pin, _), counted) in pins.iter().zip(join_all(reads).await) {
                     match counted {
-                        Ok(counted) => drop(self.state().usage.counted.insert(pin.segment.number, counted)),
+                        Ok(counted) => drop(self.state().counted.insert(pin.segment.number, counted)),
                         Err(error) => {
                             tracing::debug!(volume = %self.volume, %error, "cannot read the live list of a pin")
                         }
@@ -240,7 +230,7 @@ impl Index {
             {
                 (line.surveyed, has_changed) = (blocks, true);
                 let stored = line.pack.max(number);
-                state.usage.ledger.note_changed(stored..=stored);
+                state.ledger.note_changed(stored..=stored);
             }
         }
         if has_changed {

@@ -57,12 +57,8 @@ impl<'a> Writer<'a> {
         if self.open.as_ref().is_some_and(|open| open.bytes() + length > SEGMENT_BYTES) {
             self.seal().await?;
         }
-        if self.open.is_none() {
-            let name = (self.names)();
-            let piece = BufMut::heap(PIECE_BYTES);
-            self.open = Some(Open { name, full: Vec::new(), piece, used: 0 });
-        }
-        let open = self.open.as_ref().expect("just opened");
+        let begin = || Open { name: (self.names)(), full: Vec::new(), piece: BufMut::heap(PIECE_BYTES), used: 0 };
+        let open = self.open.get_or_insert_with(begin);
         let offset = (open.bytes() / PAGE_ALIGN) as u32;
         Ok(Location { volume: open.name.volume, number: open.name.number, offset })
     }
@@ -85,21 +81,9 @@ impl<'a> Writer<'a> {
                 open.used = 0;
             }
         }
-        let segment = self.segments.entry(open.name.number).or_insert(IndexSegment {
-            name: open.name,
-            bytes: 0,
-            live: 0,
-            holes: 0,
-            held: 0,
-        });
-        segment.bytes = open.bytes();
-        segment.live = segment.bytes;
-        PageRef {
-            number: open.name.number,
-            offset: (at / PAGE_ALIGN) as u32,
-            bytes: bytes.len() as u32,
-            crc: crc32c(bytes),
-        }
+        let (number, end) = (open.name.number, open.bytes());
+        self.segments.insert(number, self.announce(end));
+        PageRef { number, offset: (at / PAGE_ALIGN) as u32, bytes: bytes.len() as u32, crc: crc32c(bytes) }
     }
 
     /// Writes a page. It enters the cache: what was just changed is looked up soon; `hot` if it replaces a page held there.

@@ -52,7 +52,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, BufPool, Env};
-use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, DeviceId, Epoch, VolumeId};
+use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, DeviceId, Epoch, PgId, ShardIndex, VolumeId};
 
 pub use recover::WaitReason;
 pub use segments::memory::SegmentMemory;
@@ -238,7 +238,19 @@ impl Volume {
     /// Devices that lack something of the volume or did not say whether they do, and the map under which they were asked. `None`: they were
     /// not, under map `since` or a newer one.
     pub fn lacks(&self, since: Epoch) -> Option<(Epoch, BTreeSet<DeviceId>)> {
-        self.shared.lacks(since)
+        let shared = &self.shared;
+        // Before the holes, as in `Shared::status`.
+        let checked = Epoch(shared.checked_epoch.load(Ordering::Acquire));
+        let (epoch, mut lacks) = match checked >= since {
+            true => (checked, BTreeSet::new()),
+            false => shared.jobs.asked.lock().expect("asked lock").clone(),
+        };
+        let stranded = shared.open.stranded();
+        lacks.extend(stranded.into_iter().flat_map(|(rows, _)| shared.store.positions(rows.pg)).flatten());
+        let missing = shared.index.missing();
+        let device = |(pg, index): (PgId, ShardIndex)| *shared.store.positions(pg).get(usize::from(index.0))?;
+        lacks.extend(missing.into_iter().filter_map(device));
+        (epoch >= since).then_some((epoch, lacks))
     }
 
     /// Sets `flag` from now on whenever its owner task has run, and so may have changed the status. Reads do not set it.
@@ -529,21 +541,6 @@ impl Volume {
     /// `change`: of the [`Home`](crate::store::Home) that is meant. Answers `false` if the volume stops before.
     pub fn settled(&self, change: u64) -> BoxFuture<'static, bool> {
         self.wait_for(&self.shared.jobs.settled, move |settled| *settled == Some(change))
-    }
-
-    /// Gives a volume that nobody serves the content of one of its pinned checkpoints, and the `size` that it had then.
-    /// `kept` is pinned as well, and holds what the volume has now.
-    ///
-    /// # Errors
-    /// [`VolumeError::Written`]: `kept` does not hold all of it. Else as [`Volume::open`]; nothing has changed then,
-    /// but for an answer of the register that got lost.
-    pub async fn roll_back(
-        config: VolumeConfig,
-        to: CheckpointRef,
-        size: u64,
-        kept: CheckpointRef,
-    ) -> Result<(), VolumeError> {
-        recover::roll_back(&config, to, size, kept).await
     }
 
     /// Clean hand-over: seals, checkpoints, gives the set up, stops (P10). The next open needs no recovery.

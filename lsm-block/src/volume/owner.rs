@@ -304,12 +304,11 @@ impl Owner {
             Operation::Pin(pinned) => self.pin(PinRequest { pinned, done }),
             Operation::Hold(channels, pinned) => self.barrier.enter(channels, PinRequest { pinned, done }),
             Operation::Unpin(roots) => self.pins.unpin(roots, done),
-            Operation::Flatten(false) => {
-                self.writer.cx.shared.index.stop_flattening();
-                done.send(Ok(()));
-            }
-            Operation::Flatten(true) => {
-                self.cleaner.flatten(&mut handles(&self.writer, &mut self.checkpoints));
+            Operation::Flatten(flattens) => {
+                self.shared.index.set_flattening(flattens);
+                if flattens {
+                    self.cleaner.flatten(&mut handles(&self.writer, &mut self.checkpoints));
+                }
                 done.send(Ok(()));
             }
             Operation::Close => {

@@ -6,7 +6,6 @@ use super::recover::Recovered;
 use super::repair::RepairRate;
 use super::repair::losses::Losses;
 use super::request::{Done, Operation, Request};
-use super::segments::compression::Decompressor;
 use super::segments::memory::SegmentMemory;
 use super::segments::open::OpenSegments;
 use super::segments::reader::SegmentReader;
@@ -26,8 +25,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use xsan_env::{Buf, BufPool, Env, Moment};
 use xsan_types::{
-    BLOCK_BYTES, DeviceId, Epoch, Generation, JournalSet, MemberRef, PgId, SegmentName, SetId, SetMember, ShardIndex,
-    VolumeId,
+    BLOCK_BYTES, DeviceId, Epoch, Generation, JournalSet, MemberRef, PgId, SegmentName, SetId, SetMember, VolumeId,
 };
 
 /// Pause between two lines of the log that say the same.
@@ -379,7 +377,6 @@ pub(super) struct Shared {
     pub cipher: Cipher,
     /// The volume is encrypted, and a checkpoint has counted all the plain data that guests wrote before.
     pub is_plain_listed: AtomicBool,
-    pub decompressor: Arc<Decompressor>,
     pub reader: Arc<SegmentReader>,
     /// See [`crate::Volume::limit_unsealed`].
     pub unsealed_bytes_max: AtomicU64,
@@ -430,7 +427,6 @@ impl Shared {
             is_plain_listed: AtomicBool::new(cipher.is_enabled()),
             cipher,
             reader: SegmentReader::for_owner(&config, losses.clone()),
-            decompressor: Decompressor::new(&config),
             id: config.id,
             env: config.env,
             buffers: config.buffers,
@@ -727,21 +723,6 @@ impl Shared {
         if let Some(flag) = self.settings.activity.get().filter(|flag| !flag.load(Ordering::Relaxed)) {
             flag.store(true, Ordering::Release);
         }
-    }
-
-    /// See [`super::Volume::lacks`].
-    pub(super) fn lacks(&self, since: Epoch) -> Option<(Epoch, BTreeSet<DeviceId>)> {
-        // Before the holes, as in `status`.
-        let checked = Epoch(self.checked_epoch.load(Ordering::Acquire));
-        let (epoch, mut lacks) = match checked >= since {
-            true => (checked, BTreeSet::new()),
-            false => self.jobs.asked.lock().expect("asked lock").clone(),
-        };
-        lacks.extend(self.open.stranded().into_iter().flat_map(|(rows, _)| self.store.positions(rows.pg)).flatten());
-        let missing = self.index.missing();
-        let device = |(pg, index): (PgId, ShardIndex)| *self.store.positions(pg).get(usize::from(index.0))?;
-        lacks.extend(missing.into_iter().filter_map(device));
-        (epoch >= since).then_some((epoch, lacks))
     }
 
     /// The garbage that a sample of compressed segments may reveal, if that is worth a sample.

@@ -193,7 +193,7 @@ fn figures(index: &Index) -> (SpaceUse, u64, u64) {
 fn the_lines_that_a_checkpoint_adds_up_do_not_grow_with_the_volume() {
     for lines in [500, 4000] {
         let mut long = Long::new(lines);
-        let summed = |long: &Long| long.index.state().usage.ledger.summed_lines;
+        let summed = |long: &Long| long.index.state().ledger.summed_lines;
         for round in 0..8 {
             if round == 4 {
                 long.pin();
@@ -275,7 +275,7 @@ fn pins_rollbacks_and_clones_see_corrections() {
     long.write((0..60).chain(719..779));
     long.settle(Upkeep::All);
     now(long.index.count_pins());
-    assert_eq!(long.index.state().usage.counted[&pin.segment.number].live, counts);
+    assert_eq!(long.index.state().counted[&pin.segment.number].live, counts);
 
     long.index.set_pins(&[pin, long.index.checkpoint().expect("a root")]);
     let name = long.name();
@@ -289,7 +289,7 @@ fn pins_rollbacks_and_clones_see_corrections() {
     long.index = long.open(VolumeId(8));
     long.checkpoint(Upkeep::Due);
     assert!(long.index.has_origins() && !long.roots().root.corrections.is_empty());
-    long.index.flatten();
+    long.index.set_flattening(true);
     long.settle(Upkeep::Due);
     assert_eq!(long.index.borrowed_bytes().1, 0);
 }

@@ -213,9 +213,7 @@ async fn alive(index: &Index, blocks: Vec<BlockRef>) -> Result<Vec<BlockRef>, In
     let mut found = Vec::new();
     for (done, run) in blocks.chunk_by(|a, b| a.lba.0 + 1 == b.lba.0).enumerate() {
         let range = BlockRange { start: run[0].lba, count: run.len() as u64 };
-        if !index.try_lookup(range, &mut found) {
-            index.lookup(range, &mut found).await?;
-        }
+        index.lookup(range, &mut found).await?;
         let is_there =
             |(block, found): &(&BlockRef, &Found)| matches!(found, Found::Data { place, .. } if *place == block.place);
         alive.extend(run.iter().zip(&found).filter(is_there).map(|(block, _)| *block));

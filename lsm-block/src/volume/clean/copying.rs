@@ -100,8 +100,8 @@ impl Cleaner {
             _ => name,
         };
         let survivors = self.survivors.split_off(self.survivors.len().saturating_sub(blocks_of_copy(segment_bytes)));
-        let members = if survivors.is_empty() && self.regions.is_empty() {
-            pack::next_members(&mut self.members, segment_bytes)
+        let members: Vec<_> = if survivors.is_empty() && self.regions.is_empty() {
+            self.members.drain(..pack::next_count(&self.members, segment_bytes)).collect()
         } else {
             Vec::new()
         };

@@ -365,9 +365,8 @@ impl Cleaner {
         }
     }
 
-    /// Copies everything that the volume reads from other volumes.
+    /// Copies everything that the volume reads from other volumes, which the index now calls unwanted.
     pub(super) fn flatten(&mut self, volume: &mut Handles) {
-        volume.cx.shared.index.flatten();
         self.migration_failed = false;
         self.wake(volume);
     }

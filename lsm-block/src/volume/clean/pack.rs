@@ -75,17 +75,13 @@ pub(super) async fn survey(
     Ok(())
 }
 
-/// Removes as many members as fit into one pack, and at least one.
-pub(super) fn next_members(members: &mut Vec<Member>, segment_bytes: u64) -> Vec<Member> {
-    members.drain(..next_count(members, segment_bytes)).collect()
-}
-
-/// The blocks of the members that [`next_members`] would remove.
+/// The blocks of the members of the next pack.
 pub(super) fn next_blocks(members: &[Member], segment_bytes: u64) -> Vec<BlockRef> {
     members[..next_count(members, segment_bytes)].iter().flat_map(|member| &member.blocks).copied().collect()
 }
 
-fn next_count(members: &[Member], segment_bytes: u64) -> usize {
+/// How many of the first members fit into one pack; at least one.
+pub(super) fn next_count(members: &[Member], segment_bytes: u64) -> usize {
     let (mut blocks, mut maps) = (0, 0);
     let fits = |member: &&Member| {
         blocks += member.blocks.len();

@@ -139,7 +139,7 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
         };
         // A flattened clone needs its parent's key until this is released.
         let token = shared.read_token();
-        let tried = try_planned(shared, range, &mut found, &read, WantedBy::Guest, planned).await;
+        let tried = try_range(shared, range, &mut found, &read, WantedBy::Guest, planned).await;
         let token = matches!(tried, Ok(Some(_))).then_some(token);
         match tried {
             Ok(Some(fetched)) => {
@@ -189,18 +189,8 @@ async fn decrypt(
 }
 
 /// One try, which needs no key. `None`: a segment was sealed or packed between two look-ups.
+/// `planned` sees the runs before they are read. The caller holds a read token, so that the names are not deleted (R5).
 pub(super) async fn try_range(
-    shared: &Arc<Shared>,
-    range: BlockRange,
-    found: &mut Vec<Found>,
-    read: ReadStored<'_>,
-) -> Result<Option<Fetched>, VolumeError> {
-    let _token = shared.read_token();
-    try_planned(shared, range, found, read, WantedBy::Background, |_| ()).await
-}
-
-/// The same; `planned` sees the runs before they are read. The caller holds a read token, so that the names are not deleted (R5).
-async fn try_planned(
     shared: &Arc<Shared>,
     range: BlockRange,
     found: &mut Vec<Found>,
@@ -210,9 +200,7 @@ async fn try_planned(
 ) -> Result<Option<Fetched>, VolumeError> {
     let checkpoints = || shared.counters.checkpoints.load(Ordering::Relaxed);
     let (moves, checkpoints_before) = (shared.open.moves(), checkpoints());
-    found.clear();
     if !shared.index.try_lookup(range, found) {
-        found.clear();
         shared.index.lookup(range, found).await?;
     }
     let plans = shared.open.look(moves, |open| {
@@ -296,7 +284,8 @@ fn read_stored(shared: &Shared, mut run: Stored, is_small: bool) -> StoreResult<
     if run.location.is_cold {
         return read_cold(shared, run);
     }
-    if let Some(found) = readahead::find(shared, segment, position, &run.blocks.crcs) {
+    if let Some(found) = shared.readahead.find(segment, position, &run.blocks.crcs) {
+        count(&shared.counters.ahead_reads, 1);
         run.span.take().inspect(|span| span.cancel());
         return Box::pin(found.read(Arc::clone(&shared.reader), run));
     }

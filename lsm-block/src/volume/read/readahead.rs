@@ -7,7 +7,7 @@ use super::streams::Streams;
 use super::{Run, Stored, plan};
 use crate::volume::segments::memory::MemoryCharge;
 use crate::volume::segments::reader::SegmentReader;
-use crate::volume::shared::{Shared, count};
+use crate::volume::shared::Shared;
 use futures::FutureExt;
 use futures::future::{Shared as SharedFuture, join_all};
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ impl Readahead {
     }
 
     /// Blocks of a segment, if they were read ahead. A chunk goes when all of it was asked for.
-    fn find(&self, segment: SegmentName, position: u32, crcs: &[Crc32c]) -> Option<Found> {
+    pub(super) fn find(&self, segment: SegmentName, position: u32, crcs: &[Crc32c]) -> Option<Found> {
         let mut state = self.state.lock();
         let (&(_, first), chunk) = state.chunks.range_mut((segment, 0)..=(segment, position)).next_back()?;
         let from = (position - first) as usize;
@@ -94,13 +94,6 @@ impl Readahead {
         let mut state = self.state.lock();
         chunks.iter().for_each(|chunk| drop(state.chunks.remove(chunk)));
     }
-}
-
-/// As [`Readahead::find`], and counted.
-pub fn find(shared: &Shared, segment: SegmentName, position: u32, crcs: &[Crc32c]) -> Option<Found> {
-    let found = shared.readahead.find(segment, position, crcs)?;
-    count(&shared.counters.ahead_reads, 1);
-    Some(found)
 }
 
 /// A guest reads these blocks: what it will want next is read as well, if that can be told.

@@ -7,9 +7,9 @@ mod leftovers;
 pub mod replay;
 mod suspect;
 
-use super::VolumeConfig;
 use super::register::answer;
 use super::shared::{Member, ServingSet};
+use super::{Volume, VolumeConfig};
 use crate::error::VolumeError;
 use crate::index::{Index, LBA_MAX, Upkeep};
 use crate::store::StoreError;
@@ -20,8 +20,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use xsan_env::Moment;
 use xsan_types::{
-    BlockRange, ChangeToken, CheckpointRef, DeviceId, ErrorKind, Generation, MemberRef, Register, RegisterChange,
-    RegisterError, RegisterView, SegmentName, SetId,
+    ChangeToken, CheckpointRef, DeviceId, ErrorKind, Generation, MemberRef, Register, RegisterChange, RegisterError,
+    RegisterView, SegmentName, SetId,
 };
 
 /// How long to wait for nodes to come back before the next try, if no change is reported.
@@ -90,36 +90,43 @@ pub(super) async fn take_over(config: &VolumeConfig, reported: WaitReason) -> Re
     })
 }
 
-/// Takes the volume, gives it the content of a pinned checkpoint, and lets it go.
-pub(super) async fn roll_back(
-    config: &VolumeConfig,
-    to: CheckpointRef,
-    size: u64,
-    kept: CheckpointRef,
-) -> Result<(), VolumeError> {
-    let mut recovery = Recovery::begin(config, WaitReason::default()).await?;
-    if ![to, kept].iter().all(|pin| recovery.register.pins.contains(pin)) {
-        return Err(VolumeError::Invalid);
-    }
-    let read = async {
-        let (journal, found) = recovery.collect().await?;
-        // Guests may have come until now. What the last owner left in its journal is in no checkpoint.
-        if found || !recovery.is_kept_by(kept).await? {
-            return Err(VolumeError::Written);
+impl Volume {
+    /// Gives a volume that nobody serves the content of one of its pinned checkpoints, and the `size` that it had then.
+    /// `kept` is pinned as well, and holds what the volume has now.
+    ///
+    /// # Errors
+    /// [`VolumeError::Written`]: `kept` does not hold all of it. Else as [`Volume::open`]; nothing has changed then,
+    /// but for an answer of the register that got lost.
+    pub async fn roll_back(
+        config: VolumeConfig,
+        to: CheckpointRef,
+        size: u64,
+        kept: CheckpointRef,
+    ) -> Result<(), VolumeError> {
+        let mut recovery = Recovery::begin(&config, WaitReason::default()).await?;
+        if ![to, kept].iter().all(|pin| recovery.register.pins.contains(pin)) {
+            return Err(VolumeError::Invalid);
         }
-        Ok((journal, recovery.checkpoint(Some(to)).await?))
+        let read = async {
+            let (journal, found) = recovery.collect().await?;
+            // Guests may have come until now. What the last owner left in its journal is in no checkpoint.
+            if found || !recovery.is_kept_by(kept).await? {
+                return Err(VolumeError::Written);
+            }
+            Ok((journal, recovery.checkpoint(Some(to)).await?))
+        }
+        .await;
+        let (journal, checkpoint) = recovery.confirm_loss(read).await?;
+        recovery.record_suspicion().await?;
+        // The next owner finds no members to close, and waits for nobody.
+        recovery.outlast_reads(&journal).await;
+        let Register { generation, version, .. } = recovery.register;
+        let register = change(&config, generation, version, RegisterChange::RollBack { checkpoint, size }).await?;
+        let view = RegisterView { volume: config.id, generation: register.generation, set: None, deleted: false };
+        // Best effort, as at a commit.
+        let _ = config.store.registered(view).await;
+        Ok(())
     }
-    .await;
-    let (journal, checkpoint) = recovery.confirm_loss(read).await?;
-    recovery.record_suspicion().await?;
-    // The next owner finds no members to close, and waits for nobody.
-    recovery.outlast_reads(&journal).await;
-    let Register { generation, version, .. } = recovery.register;
-    let register = change(config, generation, version, RegisterChange::RollBack { checkpoint, size }).await?;
-    let view = RegisterView { volume: config.id, generation: register.generation, set: None, deleted: false };
-    // Best effort, as at a commit.
-    let _ = config.store.registered(view).await;
-    Ok(())
 }
 
 /// A register change, repeated with one token until it is answered.
@@ -182,8 +189,7 @@ impl<'a> Recovery<'a> {
             return Ok(true);
         }
         let kept = self.config.open_index(self.config.id, kept).await?;
-        let runs = self.index.changes(&kept, BlockRange::between(0, LBA_MAX), 2).await?;
-        Ok(runs.iter().all(|run| !run.is_changed))
+        Ok(self.index.is_known_to_equal(&kept).await?)
     }
 
     /// Another process may still answer reads from what these members confirmed (P8), whatever became of them since.

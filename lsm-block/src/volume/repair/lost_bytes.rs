@@ -2,6 +2,7 @@
 
 use crate::error::VolumeError;
 use crate::index::{Found, Upkeep};
+use crate::store::WantedBy;
 use crate::volume::read::{Stored, confirm, read_cold, try_range, waits_for_long};
 use crate::volume::request::Operation;
 use crate::volume::shared::Shared;
@@ -59,7 +60,6 @@ pub async fn in_lost_segments(shared: &Arc<Shared>) -> Result<Vec<Range<u64>>, V
     let (mut at, mut found, mut lost) = (0, Vec::new(), Vec::new());
     while at < end {
         let range = BlockRange::between(at, end.min(at + LOOKED_AT_ONCE));
-        found.clear();
         let mut gaps = shared.index.lookup_with_gaps(range, &mut found).await?.into_iter().peekable();
         for (block, found) in (at..).zip(&found) {
             if let Some(gap) = gaps.next_if(|gap| gap.start == block) {
@@ -127,7 +127,10 @@ async fn are_readable(shared: &Arc<Shared>, blocks: Range<u64>) -> Result<bool, 
     let read = |run: Stored| if run.location.is_cold { read_cold(shared, run) } else { run.read(&shared.reader) };
     let mut tries = 0;
     loop {
-        match try_range(shared, range, &mut found, &read).await {
+        let token = shared.read_token();
+        let tried = try_range(shared, range, &mut found, &read, WantedBy::Background, |_| ()).await;
+        drop(token);
+        match tried {
             // Without the key, an altered block cannot be detected.
             Ok(Some(fetched)) => {
                 let decrypted = fetched.decrypt(&shared.cipher, &shared.index, range.start, &found);

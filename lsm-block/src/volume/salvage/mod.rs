@@ -120,7 +120,7 @@ async fn collect(reader: &Reader<'_>, survey: &mut Survey, window: &Range<u64>) 
                 continue;
             };
             for mut change in changes {
-                let blocks = survey::blocks_of(&change);
+                let blocks = change.range().start.0..change.range().end().0;
                 match &mut change {
                     Change::Data { place, .. } => place.number = at as u64,
                     Change::Zero { number, .. } => *number = at as u64,

@@ -92,13 +92,6 @@ pub(super) struct Survey {
     data_end: u64,
 }
 
-pub(super) fn blocks_of(change: &Change) -> Range<u64> {
-    match *change {
-        Change::Data { lba, .. } => lba.0..lba.0 + 1,
-        Change::Zero { range, .. } => range.start.0..range.end().0,
-    }
-}
-
 pub(super) async fn read_register(config: &VolumeConfig) -> Result<Register, VolumeError> {
     with_retries(config, || config.registers.read(config.id)).await
 }
@@ -391,7 +384,7 @@ impl Survey {
     fn count(&mut self, changes: &[Change]) -> Range<u64> {
         let (mut start, mut end) = (u64::MAX, 0);
         for change in changes {
-            let blocks = blocks_of(change);
+            let blocks = change.range().start.0..change.range().end().0;
             (start, end) = (start.min(blocks.start), end.max(blocks.end));
             if blocks.start < self.end {
                 *self.versions.entry(blocks.start / CHUNK_BLOCKS).or_default() += 1;

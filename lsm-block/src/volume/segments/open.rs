@@ -141,12 +141,7 @@ impl OpenSegments {
         (self.moves() == moves).then(|| look(&segments))
     }
 
-    /// The memory of a block, if it is held there.
-    pub fn block(&self, place: &Place) -> Option<Buf> {
-        self.segments().get(&place.number)?.block(place.position)
-    }
-
-    /// The same with its tag.
+    /// The memory of a block and its tag, if it is held there.
     pub fn tagged_block(&self, place: &Place) -> Option<(Buf, BlockTag)> {
         let segments = self.segments();
         let segment = segments.get(&place.number)?;

@@ -97,7 +97,7 @@ type Refreshed = (u64, Result<(), StoreError>);
 /// Reads segments for one volume, snapshot or salvage.
 pub struct SegmentReader {
     config: VolumeConfig,
-    decompressor: Arc<Decompressor>,
+    pub decompressor: Arc<Decompressor>,
     tag_pages: TagPages,
     /// The volume that the caller owns: the locations of its segments are current.
     owned: Option<VolumeId>,

@@ -199,7 +199,8 @@ async fn read_segment(shared: &Shared, sealed: &SealedSegment) -> Result<Vec<Buf
         let crcs: Vec<Crc32c> = pages.map(|number| page_crc(sealed.name, number)).collect();
         return read_from_start(shared, sealed, &crcs).await;
     }
-    let (footer, footer_bytes) = read_footer(&shared.decompressor, sealed, Tier::Either, WantedBy::Engine).await?;
+    let (footer, footer_bytes) =
+        read_footer(&shared.reader.decompressor, sealed, Tier::Either, WantedBy::Engine).await?;
     let mut body = read_from_start(shared, sealed, &footer.crcs).await?;
     // The last row may not be full.
     let gap = sealed.footer_offset.saturating_sub(footer.crcs.len() as u64 * BLOCK_BYTES) as usize;

@@ -78,7 +78,7 @@ impl Writer {
 
     /// The newest content of a block: in this batch, in flight, or in the index (H11).
     fn old_content(&self, lba: Lba, bases: &[Base], extents: &Extents) -> Old {
-        let of_block = extents.inline.iter().chain(&extents.direct).filter(|extent| extent.contains(lba));
+        let of_block = extents.inline.iter().chain(&extents.direct).filter(|extent| extent.range().contains(lba));
         if let Some(extent) = of_block.max_by_key(|extent| extent.sequence) {
             return Old::Known(match &extent.content {
                 Content::Zeroes => None,
@@ -109,10 +109,7 @@ impl Writer {
     /// rows first and the rest after them, in whatever order it was asked for. (It is acknowledged at once, so that none of it is missing here.)
     fn in_flight_content(&self, lba: Lba) -> Option<Old> {
         let changes = self.in_flight.iter().flat_map(|batch| batch.changes.iter().map(move |change| (batch, change)));
-        let of_block = changes.filter(|(_, change)| match change {
-            Change::Data { lba: at, .. } => *at == lba,
-            Change::Zero { range, .. } => range.contains(lba),
-        });
+        let of_block = changes.filter(|(_, change)| change.range().contains(lba));
         let newest = of_block.max_by_key(|(_, change)| change.version());
         Some(match newest? {
             (_, Change::Zero { .. }) => Old::Known(None),

@@ -31,8 +31,8 @@ pub(super) struct Extent {
 }
 
 impl Extent {
-    pub fn contains(&self, lba: Lba) -> bool {
-        BlockRange { start: self.lba, count: self.count }.contains(lba)
+    pub fn range(&self) -> BlockRange {
+        BlockRange { start: self.lba, count: self.count }
     }
 
     /// The first `count` blocks of data, and the others; a side without any is `None`.

@@ -2,9 +2,8 @@
 
 use super::Writer;
 use super::extents::Extents;
-use crate::index::Change;
 use crate::volume::request::{Operation, Request};
-use xsan_types::BLOCK_BYTES;
+use xsan_types::{BLOCK_BYTES, BlockRange};
 
 impl Writer {
     /// Whether a request is a fill, and one of its blocks may have changed since it was found to be unfetched.
@@ -16,12 +15,9 @@ impl Writer {
             _ => return false,
         };
         let (start, end) = (offset / BLOCK_BYTES, (offset + length) / BLOCK_BYTES);
-        let overlaps = |first: u64, count: u64| first < end && start < first + count;
-        extents.inline.iter().chain(&extents.direct).any(|extent| overlaps(extent.lba.0, extent.count))
-            || self.in_flight.iter().flat_map(|batch| &batch.changes).any(|change| match change {
-                Change::Data { lba, .. } => overlaps(lba.0, 1),
-                Change::Zero { range, .. } => overlaps(range.start.0, range.count),
-            })
+        let overlaps = |range: BlockRange| range.start.0 < end && start < range.end().0;
+        extents.inline.iter().chain(&extents.direct).any(|extent| overlaps(extent.range()))
+            || self.in_flight.iter().flat_map(|batch| &batch.changes).any(|change| overlaps(change.range()))
             || !self.shared.index.is_still_unfetched(start..end, horizon)
     }
 }

@@ -22,7 +22,7 @@ use crate::volume::shared::count;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use xsan_env::{Buf, BufMut, BufPool};
-use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version, crc32c};
+use xsan_types::{BLOCK_BYTES, Crc32c, Lba, SegmentName, Version, crc32c};
 
 /// Memory of an open segment grows in chunks of this size.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -345,7 +345,7 @@ impl Writer {
             let Content::Blocks(data) = &extent.content else { continue };
             let encrypt_now = || Arc::new(Ciphertext::new(&mut encryptor, &self.shared.buffers, extent.lba, data));
             let ciphertext = extent.ciphertext.clone().unwrap_or_else(encrypt_now);
-            ciphertext.append_to(BlockRange { start: extent.lba, count: extent.count }, &mut pieces, &mut tags);
+            ciphertext.append_to(extent.range(), &mut pieces, &mut tags);
         }
         (pieces, tags.into_iter().collect())
     }
@@ -402,10 +402,7 @@ fn describe(
     for extent in extents {
         let version = Version { generation, sequence: extent.sequence };
         match &extent.content {
-            Content::Zeroes => {
-                let range = BlockRange { start: extent.lba, count: extent.count };
-                changes.push(Change::Zero { range, version, number });
-            }
+            Content::Zeroes => changes.push(Change::Zero { range: extent.range(), version, number }),
             Content::Blocks(_) => {
                 for lba in (extent.lba.0..extent.lba.0 + extent.count).map(Lba) {
                     changes.push(Change::Data { lba, version, place: places.next().expect("a place for each block") });

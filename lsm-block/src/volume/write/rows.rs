@@ -202,11 +202,7 @@ impl Writer {
             // A seal that runs ends well, flushed, or evacuates.
             rows.failed |= matches!(rows.stage, Stage::Sealing);
         }
-        self.fail_rows();
-    }
-
-    /// Fails every row segment that is still being written: a device of one of them failed.
-    fn fail_rows(&mut self) {
+        // Every row segment that is still being written fails: the device may be one of its own.
         if let Some(number) = self.spare_rows.take() {
             self.forget_unused(number);
         }

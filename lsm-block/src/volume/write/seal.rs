@@ -284,7 +284,7 @@ impl RowSeal {
         let name = self.shared.new_name();
         let (mut body, mut lost) = (Vec::new(), Vec::new());
         let mut held = MemoryCharge::new(&self.shared.memory);
-        let kept = |block: &BlockRef| self.shared.open.block(&block.place);
+        let kept = |block: &BlockRef| self.shared.open.tagged_block(&block.place).map(|(bytes, _)| bytes);
         let is_flushed = |block: &BlockRef| self.flushed.contains(&block.place.position);
         let goes_on = |a: &BlockRef, b: &BlockRef| {
             a.place.position + 1 == b.place.position && is_flushed(a) == is_flushed(b) && kept(a).or(kept(b)).is_none()

@@ -377,7 +377,7 @@ impl Writer {
     /// Grows a set that was made while domains were down, or leaves devices that are being emptied, if the register and the
     /// new members answer now. Guests do not wait for that probe, but they do for the change.
     fn grow_set(&mut self) {
-        if self.sets.asks_register || self.sets.has_failed() || !self.can_grow() {
+        if self.sets.asks_register || self.sets.has_failed() || !self.can_grow_without(&[]) {
             return;
         }
         self.sets.asks_register = true;
@@ -402,16 +402,12 @@ impl Writer {
             self.sets.refused.extend(self.shared.store.siblings(*device));
         }
         if is_register_ready && silent.is_empty() {
-            self.sets.grow |= !self.sets.has_failed() && self.can_grow();
+            self.sets.grow |= !self.sets.has_failed() && self.can_grow_without(&[]);
         } else {
             // The probe costs guests nothing, so it is retried indefinitely.
             self.sets.pause = self.sets.pause.min(GROW_PAUSE_MAX);
             self.grow_later();
         }
-    }
-
-    fn can_grow(&self) -> bool {
-        self.can_grow_without(&[])
     }
 
     fn can_grow_without(&self, excluded: &[DeviceId]) -> bool {
@@ -435,7 +431,7 @@ impl Writer {
     /// Tries again after a while, longer each time: a try holds up acknowledgements, and one that fails leaves members behind until the
     /// next set is registered. After a few tries, or without enough nodes in the map, only a change of the map gives hope.
     fn grow_later(&mut self) {
-        if self.sets.timer || self.sets.pause > GROW_PAUSE_MAX || !self.can_grow() {
+        if self.sets.timer || self.sets.pause > GROW_PAUSE_MAX || !self.can_grow_without(&[]) {
             return;
         }
         self.sets.timer = true;
