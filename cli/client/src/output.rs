@@ -6,6 +6,7 @@ use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, LineStyle, Table};
 use serde::Serialize;
 use std::io::{ErrorKind, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use xsan_api::ApiError;
 pub use xsan_api::values::duration;
 
@@ -37,12 +38,15 @@ pub fn put(text: &str) {
     write(format!("{text}\n").as_bytes());
 }
 
-/// Writes a command's result. A reader that has gone away (`xsan status | head`) is no error, and there is nothing left to do for it.
+/// Set once the reader of the result has gone away, as in `xsan status | head`.
+pub static IS_UNREAD: AtomicBool = AtomicBool::new(false);
+
+/// Writes a command's result. Without a reader the command continues, so that its exit code stays true.
 pub fn write(bytes: &[u8]) {
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
         Ok(()) => {}
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => IS_UNREAD.store(true, Ordering::Relaxed),
         Err(error) => {
             remark(&format!("xsan: cannot write the result: {error}"));
             std::process::exit(1);

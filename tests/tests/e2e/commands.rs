@@ -157,6 +157,16 @@ fn a_reader_that_has_read_enough_is_no_error() {
 }
 
 #[test]
+fn an_unhealthy_cluster_has_its_exit_code_although_nobody_reads_the_result() {
+    let mut cluster = Cluster::new(&["--nodes", "1", "--device-size", "1GiB"]);
+    cluster.start();
+    cluster.ok(&["job", "pause", "scrub"]);
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    assert_eq!(cluster.client().arg("health").stdout(writer).status().expect("it ends").code(), Some(3));
+}
+
+#[test]
 fn nodes_that_are_processes_get_the_options_of_the_gateway() {
     let options = ["--processes", "--nodes", "1", "--device-size", "1GiB"];
     let asked = ["--socket-mode", "600", "--workers", "2", "--listen", "127.0.0.1:0", "--tcp-multi-conn"];

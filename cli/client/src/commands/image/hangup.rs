@@ -9,8 +9,9 @@ const HANGUP: u64 = 1;
 /// Ends when that happens. Never for whoever has said before that it does not matter, as `nohup` does.
 pub(super) async fn wait() {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    match signal(SignalKind::hangup()) {
-        Ok(mut hangup) if !is_ignored(&status) => drop(hangup.recv().await),
+    // A handler would replace the ignoring for the rest of the process.
+    match (!is_ignored(&status)).then(|| signal(SignalKind::hangup())) {
+        Some(Ok(mut hangup)) => drop(hangup.recv().await),
         _ => pending().await,
     }
 }
