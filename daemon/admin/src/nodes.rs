@@ -147,15 +147,14 @@ async fn drain_node(
         require(&caller, Role::Admin, "cancel a drain")?;
     }
     let node = find_node(&admin, &name)?;
-    let (view, state) = (admin.cluster.view(), if request.cancel { DeviceState::In } else { DeviceState::Out });
-    let commands: Vec<_> = view.devices_of(node).map(|it| Command::SetDeviceState { device: it.id, state }).collect();
+    let (view, work, state) = (admin.cluster.view(), jobs::Work::Drain { node }, DeviceState::Out);
     if request.cancel {
-        // The job must not see only some of the devices return.
-        commit::set(&*admin.cluster, raft_meta::Batch::from_iter(commands).into()).await?;
+        commit::set(&*admin.cluster, work.reversal(&view)).await?;
         return Ok(Json(Started::default()));
     }
+    let commands: Vec<_> = view.devices_of(node).map(|it| Command::SetDeviceState { device: it.id, state }).collect();
     check_drain(&admin.cluster.facts().await, node, &name)?;
-    Ok(Json(jobs::track(&*admin.cluster, &caller, jobs::Work::Drain { node }, &name, commands).await?))
+    Ok(Json(jobs::track(&*admin.cluster, &caller, work, &name, commands).await?))
 }
 
 pub(super) fn check_drain(facts: &Facts, node: NodeId, name: &str) -> Result<(), ClusterError> {
