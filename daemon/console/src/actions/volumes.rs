@@ -121,7 +121,7 @@ async fn delete(cx: &Context) -> Planned<'_> {
             None => format!("volume {name} deleted permanently"),
         };
         if !deleted.clients.is_empty() {
-            message += ". Its clients can reconnect to any volume of that name: stop them before you reuse it";
+            message += ". Its clients wait for a restore, and are fenced from any other volume of that name";
         }
         Ok(Outcome::at("/volumes", message))
     })

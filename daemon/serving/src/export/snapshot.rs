@@ -131,7 +131,7 @@ impl Export for SnapshotExport {
                 let root = root.ok_or(ExportError::Invalid)?;
                 let found = volumes.open_snapshot_with(PinId { volume, root }, true).await.map_err(|error| {
                     tracing::warn!(%volume, root, %error, "cannot open the base snapshot for a comparison");
-                    ExportError::Io
+                    if error.kind() == ErrorKind::Unavailable { ExportError::Unavailable } else { ExportError::Io }
                 })?;
                 Ok::<_, ExportError>((other, found))
             };
