@@ -40,7 +40,7 @@ impl Codec {
     ///
     /// # Panics
     /// When the environment variable [`KERNEL_VARIABLE`](crate::KERNEL_VARIABLE) asks for a kernel that cannot be had.
-    /// A daemon calls [`Kernel::chosen`] at its start and refuses there.
+    /// Only measurements set it.
     pub fn new(scheme: Scheme) -> Self {
         match Kernel::chosen().and_then(|kernel| Self::with_kernel(scheme, kernel)) {
             Ok(codec) => codec,

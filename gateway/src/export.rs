@@ -172,9 +172,8 @@ pub trait Export: Send + Sync + 'static {
     fn trim(&self, _offset: u64, _length: u64, _fua: bool) -> Outcome<()> {
         ready(Err(ExportError::ReadOnly))
     }
-    /// Makes the range read as zeroes exactly. Cheap for any length. `no_hole`: the client wants space kept for it (a
-    /// log allocates at write, so the wish is noted and nothing else).
-    fn zero(&self, _offset: u64, _length: u64, _fua: bool, _no_hole: bool) -> Outcome<()> {
+    /// Makes the range read as zeroes exactly. Cheap for any length. A log allocates when it writes, so no space is kept for it.
+    fn zero(&self, _offset: u64, _length: u64, _fua: bool) -> Outcome<()> {
         ready(Err(ExportError::ReadOnly))
     }
     /// Allocation map from `offset` for at most `length` bytes, at most `extents_max` runs (>= 1), in order, without

@@ -130,7 +130,7 @@ impl Export for MemoryExport {
         self.changed(fua)
     }
 
-    fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> Outcome<()> {
+    fn zero(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
         let (trimmed, bytes) = (self.trim(offset, length, fua), offset..offset + length);
         for (&number, block) in self.blocks.write().range_mut(touched(&bytes)) {
             let part = part(number, &bytes);

@@ -139,11 +139,6 @@ pub enum SnapshotCommand {
 }
 
 impl MetaState {
-    /// The command that deletes a snapshot unless it is mapped.
-    pub fn delete_snapshot_command(&self, volume: VolumeId, name: Name, now_millis: u64) -> SnapshotCommand {
-        SnapshotCommand::DeleteUnmapped { volume, name, now_millis }
-    }
-
     fn is_mapped(&self, volume: VolumeId, name: &Name) -> bool {
         let mut clients = self.attachments.get(&volume).into_iter().flat_map(BTreeMap::keys);
         let pin = self.snapshot_named(volume, name.as_str());

@@ -5,22 +5,11 @@ use crate::freeze::{Freezer, SNAPSHOT_TIMEOUT};
 use crate::guest::Guest;
 use crate::hypervisor::{self, State};
 use crate::{Error, Location, Observer, error, plain, short_id};
-use xsan_api::ClusterStatus;
 use xsan_api::client::Client;
+use xsan_api::{ClusterStatus, FreezeMode};
 use xsan_backup::{Backup, Consistency, GuestBackup};
 use xsan_env::quote;
 use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
-
-/// Whether a running guest's file systems are frozen for the snapshots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Freeze {
-    /// If that is impossible, the backup is crash-consistent, with a warning.
-    IfPossible,
-    /// If that is impossible, the backup fails.
-    Required,
-    /// The backup is crash-consistent.
-    Never,
-}
 
 /// What to back up.
 #[derive(Clone, Debug)]
@@ -28,7 +17,7 @@ pub struct GuestOptions {
     /// The guest's name, ID or UUID.
     pub domain: String,
     /// Whether to freeze it.
-    pub freeze: Freeze,
+    pub freeze: FreezeMode,
     /// Create full backups, which do not depend on earlier ones.
     pub whole: bool,
     /// Permit encrypted volumes and the state of a TPM in a repository that is not encrypted.
@@ -83,7 +72,7 @@ pub async fn back_up_guest(
     let names: Vec<String> = guest.volumes.iter().map(|volume| volume.name.clone()).collect();
     guest.check_unlocked()?;
     check_can_snapshot(client, &status, &names).await?;
-    if options.freeze == Freeze::Required && guest.is_paused {
+    if options.freeze == FreezeMode::Required && guest.is_paused {
         return Err(freeze_required(format!("guest {} was not frozen: it is paused", options.domain)));
     }
     if !options.allow_plain {
@@ -112,7 +101,7 @@ fn freeze_required(text: String) -> Error {
 
 /// Runs `snapshot`, with the guest frozen if possible. Call [`Freezer::thaw`] afterwards, also if it fails or is cancelled.
 pub async fn snapshot_guest<T>(
-    freeze: Freeze,
+    freeze: FreezeMode,
     freezer: &mut Freezer,
     observer: &Observer,
     snapshot: impl Future<Output = Result<T, Error>> + Send,
@@ -130,13 +119,13 @@ pub async fn snapshot_guest<T>(
     }
     let not_frozen = |reason: &str| {
         let text = format!("guest {domain} was not frozen: {reason}");
-        if freeze == Freeze::Required {
+        if freeze == FreezeMode::Required {
             return Err(freeze_required(text));
         }
         observer.notice(&format!("warning: {text}; this backup is crash-consistent, as after a power failure"));
         Ok(Consistency::Crash)
     };
-    if freeze == Freeze::Never {
+    if freeze == FreezeMode::Never {
         return Ok((snapshot.await?, Consistency::Crash));
     }
     let obstacle = if state == State::Paused { Some("it is paused".into()) } else { freezer.freeze().await? };

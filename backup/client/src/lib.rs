@@ -31,7 +31,7 @@ pub use commands::Commands;
 pub use create::{CreateOptions, create};
 pub use definition::adapt_definition;
 pub use guest::{Guest, GuestVolume};
-pub use guest_backup::{Freeze, GuestOptions, back_up_guest, list_guests, snapshot_guest};
+pub use guest_backup::{GuestOptions, back_up_guest, list_guests, snapshot_guest};
 pub use guest_restore::{GuestRestore, GuestRestoreOptions};
 pub use locks::{lock_mode, lock_policy};
 pub use observer::Observer;

@@ -20,9 +20,6 @@ pub struct PruneOptions<'a> {
     pub filter: Option<Filter<'a>>,
     /// The starts of the IDs of backups to delete regardless of the rule. A guest's backup includes its disks.
     pub ids: &'a [String],
-    /// Also delete all backups with an unreadable root, and guest records without disks. They may be unreadable only for now, so
-    /// prefer to name them. While such a root stays, a prune fails, because its needs are unknown.
-    pub unreadable: bool,
 }
 
 /// What a prune will delete.
@@ -32,7 +29,7 @@ pub struct Prune {
     pub catalog: Catalog,
     /// The backups of volumes to delete, oldest first, and then the unreadable ones.
     pub backups: Vec<BackupId>,
-    /// The guest records to delete: those that were named, lose a disk, or have none left.
+    /// The guest records to delete: those that were named, or lose a disk.
     pub guests: Vec<BackupId>,
 }
 
@@ -64,14 +61,11 @@ impl Prune {
         let mut deleted = options.retain.map_or_else(BTreeSet::new, |rule| outdated(&catalog, rule, options.filter));
         deleted.extend(&named);
         deleted.extend(catalog.guests.backups.iter().filter(|guest| named.contains(&guest.id)).flat_map(disks));
-        let unreadable = catalog.list.damaged.iter().map(|(id, _)| *id);
-        let unreadable = unreadable.filter(|id| options.unreadable || deleted.contains(id));
+        let unreadable = catalog.list.damaged.iter().map(|(id, _)| *id).filter(|id| deleted.contains(id));
         let backups = catalog.list.backups.iter().map(|backup| backup.id).filter(|id| deleted.contains(id));
         let backups: Vec<BackupId> = backups.chain(unreadable).collect();
-        let is_deleted = |guest: &&GuestBackup| {
-            let is_empty = guest.disks.iter().all(|disk| catalog.disk(disk).is_none());
-            named.contains(&guest.id) || is_empty && options.unreadable || disks(guest).any(|id| deleted.contains(&id))
-        };
+        let is_deleted =
+            |guest: &&GuestBackup| named.contains(&guest.id) || disks(guest).any(|id| deleted.contains(&id));
         let unreadable = catalog.guests.damaged.iter().map(|(id, _)| *id).filter(|id| named.contains(id));
         let guests = catalog.guests.backups.iter().filter(is_deleted).map(|guest| guest.id).chain(unreadable).collect();
         Ok(Self { catalog, backups, guests })

@@ -321,8 +321,9 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
             () = &mut stdin => {}
         }
     };
-    let Some(host) = Host::open(&env, &dir, settings, HostOptions::default(), stop).await? else { return Ok(()) };
-    host.set_settings_file(config.clone());
+    let Some(host) = Host::open(&env, &dir, &config, settings, HostOptions::default(), stop).await? else {
+        return Ok(());
+    };
     drop(env.spawn("memory", xsan_env::allocator::release_regularly(env.clone(), host.buffers().clone())));
     let gateway = Server::new(env.clone(), host.buffers().clone(), host.serving().clone(), limits);
     host.set_gateway(gateway.clone());

@@ -1,6 +1,5 @@
 //! The NBD authority. It has the key of the cluster's CA and another subject, so neither accepts the certificates of the other.
 
-use crate::refused;
 use raft_meta::{Command, MetaError, MetaState};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
@@ -13,7 +12,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use std::fmt;
 use std::sync::Arc;
-use xsan_cluster::{ClusterError, Member};
+use xsan_cluster::{ClusterError, Member, refused};
 use xsan_env::Env;
 use xsan_types::ErrorKind;
 use xsan_wire::identity::PublicKey;

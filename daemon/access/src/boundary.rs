@@ -3,12 +3,12 @@
 
 use crate::names::Names;
 use crate::records::{Grant, Grantee, Grants};
-use crate::{refused, tenants};
+use crate::tenants;
 use raft_meta::{MetaState, Record, Table, Transaction, Volume};
 use serde::{Deserialize, Serialize};
 use xsan_api::text::{counted, names};
 use xsan_api::{HealthCode, ObjectKind, Problem, Severity, command};
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::{ErrorKind, VolumeId};
 
 const SHARED: &str = "shared";
@@ -34,12 +34,12 @@ pub(crate) fn foreign_client<'a>(
 ) -> Option<(u64, &'a str)> {
     let Grantee::Client(id) = grant.grantee else { return None };
     let client = names.name(id)?;
-    tenants::owner(view, client).filter(|tenant| Some(*tenant) != tenants::owner(view, volume)).map(|_| (id, client))
+    view.tenant_of(client).filter(|tenant| Some(*tenant) != view.tenant_of(volume)).map(|_| (id, client))
 }
 
 fn shared_with(view: &MetaState, volume: &Volume) -> Vec<u64> {
     let shared = view.record::<Shared>(Some(volume.id), SHARED).ok().flatten();
-    let is_current = |shared: &Shared| shared.owner.as_deref() == tenants::owner(view, volume.name.as_str());
+    let is_current = |shared: &Shared| shared.owner.as_deref() == view.tenant_of(volume.name.as_str());
     shared.filter(is_current).map(|shared| shared.clients).unwrap_or_default()
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn confirm(
     let foreign = grants.iter().filter_map(|grant| foreign_client(view, names, volume.name.as_str(), grant));
     let is_meant = |id: &u64| before.contains(id) || added.contains(&Grantee::Client(*id));
     let clients: Vec<u64> = foreign.map(|(id, _)| id).filter(is_meant).collect();
-    let owner = tenants::owner(view, volume.name.as_str()).map(str::to_owned);
+    let owner = view.tenant_of(volume.name.as_str()).map(str::to_owned);
     if !clients.is_empty() {
         changes.put(view, Some(volume.id), SHARED, &Shared { owner, clients });
     } else if view.record::<Shared>(Some(volume.id), SHARED) != Ok(None) {
@@ -94,7 +94,7 @@ pub fn check(before: &MetaState, after: &MetaState) -> Result<(), ClusterError> 
             let old_name = &before.volume(id).unwrap_or(volume).name;
             let remove = command!("grant remove {} --client {}", old_name, client);
             let next_step = format!("run `{remove}` first; an admin can grant the volume again afterwards");
-            return Err(refused(ErrorKind::Invalid, message, &next_step));
+            return Err(refused(ErrorKind::Invalid, message, next_step));
         }
     }
     Ok(())

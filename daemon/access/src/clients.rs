@@ -2,10 +2,9 @@
 
 use crate::authority::{Authority, parse_public_key};
 use crate::records::{Certificate, Client, current_authority, fingerprint};
-use crate::refused;
 use raft_meta::{MetaState, Name, Transaction};
 use xsan_api::{ClientCertificate, ClientInfo, CreateClient, IssuedCertificate, command};
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound};
 
 /// Clients of a cluster.
@@ -58,7 +57,7 @@ pub fn create(
     let name: Name = request.name.parse()?;
     if view.record::<Client>(None, name.as_str())?.is_some() {
         let next = format!("for a new certificate, run `{}`", command!("client rotate {}", name));
-        return Err(refused(Exists, format!("client {:?} already exists", name.as_str()), &next));
+        return Err(refused(Exists, format!("client {:?} already exists", name.as_str()), next));
     }
     if view.records::<Client>(None).count() >= CLIENTS_MAX {
         let message = format!("a cluster can have at most {CLIENTS_MAX} clients");

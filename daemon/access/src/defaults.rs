@@ -10,7 +10,7 @@ use raft_meta::options::Target;
 use raft_meta::records::name_of;
 use raft_meta::{MetaState, NEW_VOLUME, Transaction};
 use xsan_api as api;
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::VolumeId;
 
 /// Where the data of a new volume comes from.
@@ -45,7 +45,7 @@ pub fn set(
     let DefaultGrants(mut grants) = view.record(None, &name)?.unwrap_or_default();
     if read_only.is_none() && grants.iter().all(|grant| grant.grantee != stored) {
         let message = format!("there is no default grant for {grantee}");
-        return Err(crate::refused(xsan_types::ErrorKind::NotFound, message, "see `xsan grant defaults list`"));
+        return Err(refused(xsan_types::ErrorKind::NotFound, message, "see `xsan grant defaults list`"));
     }
     grants.retain(|grant| grant.grantee != stored && names.show(grant).is_some());
     grants.extend(read_only.map(|read_only| Grant { grantee: stored, read_only }));

@@ -26,7 +26,7 @@ pub fn enforce(
     let context = Arc::new(context);
     gateway.set_gate(Arc::new(SharedGate(Arc::clone(&context))));
     let of_view = member.clone();
-    gateway.set_tenants(Box::new(move |export| crate::tenants::owner(&of_view.view(), export).map(str::to_owned)));
+    gateway.set_tenants(Box::new(move |export| of_view.view().tenant_of(export).map(str::to_owned)));
     let sockets = Sockets::new(context, gateway.clone(), dir.to_owned());
     // Side by side, because sockets may wait for the system disk.
     let (reviews, sockets) = (review_access(member.clone(), gateway.clone()), keep_sockets(member.clone(), sockets));

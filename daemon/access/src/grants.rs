@@ -3,10 +3,10 @@
 use crate::names::Names;
 use crate::records::upgrade::{inherited, inherits_local, set_inherits_local};
 use crate::records::{Grant, Grantee, Grants, SINGLE, Settings};
-use crate::{boundary, clients, refused};
+use crate::{boundary, clients};
 use raft_meta::{MetaState, Transaction};
 use xsan_api::{self as api, ClusterAccess, DefaultAccess, VolumeAccess, command};
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::ErrorKind::{Invalid, NotFound};
 use xsan_types::VolumeId;
 
@@ -115,7 +115,7 @@ pub fn remove(
         let stored = resolve(view, grantee)?;
         let position = grants.iter().position(|grant| grant.grantee == stored).ok_or_else(|| {
             let next = format!("see `{}`", command!("grant list {}", volume));
-            refused(NotFound, format!("volume {volume} has no grant for {grantee}"), &next)
+            refused(NotFound, format!("volume {volume} has no grant for {grantee}"), next)
         })?;
         grants.remove(position);
         Ok(Vec::new())

@@ -33,10 +33,3 @@ mod tests;
 pub use authority::{ensure_authority, parse_public_key};
 pub use enforce::enforce;
 pub use gate::Refusal;
-
-use xsan_cluster::ClusterError;
-use xsan_types::ErrorKind;
-
-fn refused(kind: ErrorKind, message: String, next_step: &str) -> ClusterError {
-    ClusterError::Refused { kind, message, next_step: next_step.to_owned() }
-}

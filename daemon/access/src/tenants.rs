@@ -1,12 +1,11 @@
 //! Tenants (docs/design/security.md#tenants). A tenant owns the volumes and the clients whose names start with its name and an underscore.
 
 use crate::records::{Client, SINGLE, Settings};
-use crate::refused;
 use raft_meta::{MetaState, Name, Quota, Record, Table, Transaction, Usage};
 use serde::{Deserialize, Serialize};
 use xsan_api::text::counted;
 use xsan_api::{ErrorCode, TenantInfo};
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound};
 use xsan_types::{PoolId, VolumeId};
 
@@ -132,11 +131,6 @@ pub fn find(view: &MetaState, name: &str) -> Result<Tenant, ClusterError> {
 /// The error for a tenant that does not exist.
 pub fn unknown(name: &str) -> ClusterError {
     refused(NotFound, format!("tenant {name:?} does not exist"), "see `xsan tenant list`")
-}
-
-/// The name of the tenant that owns the volume or the client with this name.
-pub fn owner<'a>(view: &MetaState, name: &'a str) -> Option<&'a str> {
-    view.tenant_of(name)
 }
 
 /// A new tenant without a quota or a pool. The caller stores it.

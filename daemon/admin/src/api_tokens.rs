@@ -10,8 +10,8 @@ use xsan_api::PageQuery;
 use xsan_api::op;
 use xsan_api::text::in_words;
 use xsan_api::{ApiTokenInfo, Caller, ClusterCa, CreateApiToken, CreatedApiToken, Done};
-use xsan_cluster::ClusterError;
 use xsan_cluster::clock::ClusterTime;
+use xsan_cluster::{ClusterError, refused};
 use xsan_https::{tls, tokens};
 use xsan_types::ErrorKind;
 
@@ -67,14 +67,11 @@ fn check_lifetime(time: &ClusterTime, seconds: u64) -> Result<(), ClusterError> 
     if !(1..=spread).contains(&seconds) {
         return Ok(());
     }
-    Err(ClusterError::Refused {
-        kind: ErrorKind::Unavailable,
-        message: format!(
-            "the API token would expire at once, because the hosts' clocks differ by {}",
-            in_words(spread)
-        ),
-        next_step: "correct the clocks that `xsan health` reports, and try again".into(),
-    })
+    Err(refused(
+        ErrorKind::Unavailable,
+        format!("the API token would expire at once, because the hosts' clocks differ by {}", in_words(spread)),
+        "correct the clocks that `xsan health` reports, and try again",
+    ))
 }
 
 async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateApiToken>) -> Answer<CreatedApiToken> {

@@ -98,12 +98,7 @@ pub trait Cluster: Send + Sync + 'static {
     }
     /// Creates an unnamed snapshot of each volume, all of one instant.
     fn pin(&self, names: Vec<String>) -> Done<'_, Vec<PinId>> {
-        Box::pin(async move {
-            match names.as_slice() {
-                [name] => Ok(vec![self.daemon()?.serving.pin(name).await?]),
-                names => self.daemon()?.serving.pin_group(names).await,
-            }
-        })
+        Box::pin(async move { self.daemon()?.serving.pin_group(&names).await })
     }
     /// See [`Serving::vacate`].
     fn vacate(&self, volume: VolumeId, force: bool) -> Done<'_, ()> {

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use xsan_api::op;
 use xsan_api::{AddDevice, AddedDevice, Caller, RemoveDevice, RemovedDevice, StartedRemoval, command};
 use xsan_api::{LossQuery, RemoveDeviceQuery};
-use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
+use xsan_cluster::{ClusterError, refused};
 use xsan_control::headroom;
 use xsan_control::survival::{AtRisk, failed_device};
 use xsan_placement::DeviceState;
@@ -56,11 +56,11 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
             // A known device has data, so a change of its class needs a plan.
             let command = ClassCommand::SetDevices([device].into(), class.clone());
             if before.devices.contains_key(&device) || cluster.propose(command.into()).await.is_err() {
-                return Err(ClusterError::Refused {
-                    kind: xsan_types::ErrorKind::Invalid,
-                    message: format!("the disk is in use as device {device}, but its class was not set"),
-                    next_step: format!("run `{}`", command!("device set-class {} {}", class, device)),
-                }
+                return Err(refused(
+                    xsan_types::ErrorKind::Invalid,
+                    format!("the disk is in use as device {device}, but its class was not set"),
+                    format!("run `{}`", command!("device set-class {} {}", class, device)),
+                )
                 .into());
             }
         }

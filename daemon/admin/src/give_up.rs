@@ -6,8 +6,8 @@ use raft_meta::{Command, NodeState};
 use std::collections::BTreeSet;
 use xsan_api::LossQuery;
 use xsan_api::{ApiError, ErrorCode};
-use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
+use xsan_cluster::{ClusterError, refused};
 use xsan_control::headroom;
 use xsan_control::survival::{self, AtRisk};
 use xsan_types::DeviceId;
@@ -35,12 +35,11 @@ pub(super) fn check_quorum(facts: &Facts) -> Result<(), ClusterError> {
     if facts.metadata_answers || survival::assess(facts, &survival::Scenario::default()).quorum.holds {
         return Ok(());
     }
-    Err(ClusterError::Refused {
-        kind: xsan_types::ErrorKind::Unavailable,
-        message: "nothing can be removed while the metadata has no quorum".to_owned(),
-        next_step: "start the hosts that are down; if they are permanently lost, see `xsan cluster recover --help`"
-            .to_owned(),
-    })
+    Err(refused(
+        xsan_types::ErrorKind::Unavailable,
+        "nothing can be removed while the metadata has no quorum",
+        "start the hosts that are down; if they are permanently lost, see `xsan cluster recover --help`",
+    ))
 }
 
 /// The refusal to lose the data of `devices`. It tells the caller to retry if volumes only have to be checked first.

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use raft_meta::{MetaError, MetaState, Name, Pool, Transaction, Volume};
 use std::sync::Arc;
 use xsan_api::{ApiError, Caller, Done};
-use xsan_cluster::error::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 pub(super) use xsan_https::guard::require;
 use xsan_https::routes::Argument;
 use xsan_https::{Unauthenticated, response};
@@ -102,8 +102,7 @@ pub(super) fn invalid<T, E: From<ClusterError>>(message: impl Into<String>) -> R
 
 /// Refuses a request that may succeed later.
 pub(super) fn unavailable<T, E: From<ClusterError>>(message: impl Into<String>, next_step: &str) -> Result<T, E> {
-    let (message, next_step) = (message.into(), next_step.to_owned());
-    Err(ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step }.into())
+    Err(refused(ErrorKind::Unavailable, message, next_step).into())
 }
 
 /// Runs a change of several steps as its own task, so that a client that disconnects cannot leave it half done.

@@ -2,7 +2,7 @@
 
 use crate::handler::Admin;
 use xsan_api::{History, HistoryRange, command};
-use xsan_cluster::error::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_control::what_if::outlook;
 use xsan_telemetry::Subject;
 use xsan_types::{ErrorKind, NodeId, format_bytes};
@@ -28,17 +28,17 @@ pub(crate) async fn check_space(admin: &Admin, node: NodeId, name: &str, seconds
             Some(bytes) => format!("at the rate of the last hour, they will write {}", format_bytes(bytes)),
             None => "their rate is not known yet".to_owned(),
         };
-        return Err(ClusterError::Refused {
-            kind: ErrorKind::NoSpace,
-            message: format!(
+        return Err(refused(
+            ErrorKind::NoSpace,
+            format!(
                 "without {name}, the guests of pool {pool} may have to wait after {} of overwrites, and {expected}",
                 format_bytes(fitting_bytes)
             ),
-            next_step: format!(
+            format!(
                 "choose a shorter time, add space or delete data; to begin anyway, run `{}`",
                 command!("node maintenance {} --for {} --allow-waiting", name, format!("{seconds}s"))
             ),
-        });
+        ));
     }
     Ok(())
 }

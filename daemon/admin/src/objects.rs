@@ -44,7 +44,7 @@ pub(crate) fn volume(view: &MetaState, volume: &Volume) -> VolumeSummary {
         snapshots: view.snapshots_of(id).count(),
         is_clone: view.is_clone(id),
         incomplete: view.incomplete(id).is_some(),
-        tenant: xsan_access::tenants::owner(view, volume.name.as_str()).map(str::to_owned),
+        tenant: view.tenant_of(volume.name.as_str()).map(str::to_owned),
         labels: view.labels(id, None).into(),
     }
 }

@@ -12,10 +12,11 @@ use raft_meta::{AckPolicy, Classes, Command, Creation, MetaError, MetaState, Nam
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::op;
+use xsan_api::text::counted;
 use xsan_api::{ChangePool, CreatePool, Done, ErrorCode, PoolSummary, command};
-use xsan_cluster::error::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_placement::{FailureDomain, PlacementError};
-use xsan_types::Scheme;
+use xsan_types::{ErrorKind, Scheme};
 
 /// How long a new pool waits for joining nodes. One whose daemon runs is up within a few seconds.
 const JOINED_WITHIN: Duration = Duration::from_secs(15);
@@ -84,7 +85,8 @@ async fn create_requested(cluster: &dyn Cluster, request: CreatePool) -> Result<
     changes.retain(|_, value| value.is_some());
     let name: Name = name.unwrap_or_else(|| default_name(&cluster.view(), scheme, failure_domain, &classes)).parse()?;
     if cluster.view().pool_named(name.as_str()).is_some() {
-        return Err(ClusterError::PoolExists(name.to_string()));
+        let next_step = "use the existing pool, or choose another name: `xsan pool create NAME`";
+        return Err(refused(ErrorKind::Exists, format!("pool {:?} already exists", name.as_str()), next_step));
     }
     options::check_supported(cluster, &changes).await?;
     let has_classes = classes != Classes::default();
@@ -133,11 +135,11 @@ async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<()
         let error = match created.await {
             Err(error) if missing_domains(&error).is_some_and(|missing| missing <= joining.len()) => error,
             Err(error) if missing_domains(&error).is_some() && cluster.view().witness().is_some() => {
-                return Err(ClusterError::Refused {
-                    kind: error.kind(),
-                    message: format!("{error}; the witness does not count, because it holds no pool data"),
-                    next_step: advice_for_fewer_domains(&cluster.view(), pool, missing_domains(&error).unwrap_or(0)),
-                }
+                return Err(refused(
+                    error.kind(),
+                    format!("{error}; the witness does not count, because it holds no pool data"),
+                    advice_for_fewer_domains(&cluster.view(), pool, missing_domains(&error).unwrap_or(0)),
+                )
                 .with_code(ErrorCode::DoesNotFit));
             }
             outcome => return outcome.map(drop),
@@ -197,17 +199,26 @@ async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     let view = admin.cluster.view();
     let pool = find_pool(&view, &name)?.id;
     let volumes = || view.volumes_in(pool).filter(|volume| !view.is_trashed(volume.id));
+    let in_use = |message: String, next_step: String| {
+        Err(refused(ErrorKind::Invalid, message, next_step).with_code(ErrorCode::InUse).into())
+    };
     if let Some(volume) = volumes().find(|volume| volume.pool != pool) {
-        return Err(ClusterError::PoolIsLeft { pool: name, volume: volume.name.to_string() }.into());
+        let message = format!("volume {:?} is still migrating out of pool {name:?}", volume.name.as_str());
+        return in_use(message, "see `xsan job list` for the progress of the migration".to_owned());
     }
-    let volumes: Vec<_> = volumes().collect();
-    if let Some(volume) = volumes.first() {
-        return Err(
-            ClusterError::PoolInUse { pool: name, count: volumes.len(), volume: volume.name.to_string() }.into()
+    if let Some(volume) = volumes().next().map(|volume| volume.name.as_str()) {
+        let message = format!("pool {name:?} contains {}, including {volume:?}", counted(volumes().count(), "volume"));
+        let set = command!("volume set {} --pool POOL", volume);
+        return in_use(message, format!("move the volumes to another pool (`{set}`), or delete them"));
+    }
+    if let Some(volume) = view.volumes_in(pool).next().map(|volume| volume.name.as_str()) {
+        let delete = command!("volume delete {} --now", volume);
+        return in_use(
+            format!("pool {name:?} still has volumes in the trash, including {volume:?}"),
+            format!(
+                "check `xsan volume trash`, and permanently delete the volumes if you do not need them: `{delete}`"
+            ),
         );
-    }
-    if let Some(volume) = view.volumes_in(pool).next() {
-        return Err(ClusterError::PoolHasTrash { pool: name, volume: volume.name.to_string() }.into());
     }
     commit(&*admin.cluster, Command::DeletePool { pool }, &Done {}).await?;
     done(admin.cluster.follow_pools().await)

@@ -13,7 +13,7 @@ use raft_meta::{
 use xsan_access::copies::Audience;
 use xsan_access::defaults::{self, Content};
 use xsan_api::{ApiError, Caller, ErrorCode, Grant, Labels, Role, VolumeSummary, command};
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_https::guard;
 use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId, format_bytes};
 
@@ -35,7 +35,8 @@ pub(crate) fn pool(
     inherited: Option<PoolId>,
 ) -> Result<PoolId, ClusterError> {
     if view.pools.is_empty() {
-        return Err(ClusterError::NoPoolYet(pools::first_pool_command(view)));
+        let next_step = format!("create a pool first: `{}`", pools::first_pool_command(view));
+        return Err(refused(ErrorKind::NotFound, "the cluster has no pool yet, and a volume needs one", next_step));
     }
     match (asked, tenants::of(view, caller)?) {
         (Some(name), _) => tenants::usable_pool(view, caller, name),

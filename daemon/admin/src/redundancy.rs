@@ -4,7 +4,7 @@ use raft_meta::options::{Changes, POOL};
 use raft_meta::{MetaState, Name, Volume};
 use xsan_api::text::counted;
 use xsan_api::{CommandLine, command};
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_placement::FailureDomain;
 use xsan_types::{ErrorKind, PoolId, Scheme};
 
@@ -28,14 +28,11 @@ pub(crate) fn check_move(
         return Ok(());
     };
     let [after, before] = [to, from].map(|pool| counted(pool.scheme.tolerates(), pool.failure_domain));
-    Err(ClusterError::Refused {
-        kind: ErrorKind::Invalid,
-        message: format!(
-            "in pool {}, volume {} would survive the loss of {after} instead of {before}",
-            to.name, volume.name
-        ),
-        next_step: format!("to move it anyway, run `{retry} --allow-less-redundancy`"),
-    })
+    Err(refused(
+        ErrorKind::Invalid,
+        format!("in pool {}, volume {} would survive the loss of {after} instead of {before}", to.name, volume.name),
+        format!("to move it anyway, run `{retry} --allow-less-redundancy`"),
+    ))
 }
 
 /// The same for all volumes that follow a change of their policy. Those in the trash follow when they are restored.

@@ -5,10 +5,10 @@ use raft_meta::format::SPACE_SINCE;
 use raft_meta::options::{POLICY_SPACE_RESERVATION, Target};
 use raft_meta::{Command, MetaState, Name, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
-use xsan_cluster::ClusterError;
 use xsan_cluster::Facts;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::reservations::{Demand, Increase};
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::{ErrorKind, format_bytes};
 
 /// So many commands are counted after an announcement whose change has failed.
@@ -124,5 +124,5 @@ fn refusal(demand: &Demand, is_tenant: bool) -> ClusterError {
         ),
     };
     let message = format!("the space reservation does not fit: {reason}");
-    ClusterError::Refused { kind: ErrorKind::NoSpace, message, next_step: next_step.to_owned() }
+    refused(ErrorKind::NoSpace, message, next_step)
 }

@@ -172,7 +172,7 @@ async fn prepare(
                 volume.name,
                 xsan_api::text::counted(clients, "client")
             );
-            return invalid(text);
+            return Err(ClusterError::Invalid(text).with_code(xsan_api::ErrorCode::InUse));
         }
     }
     // The journal of an owner cannot be read without fencing it. A source without one is not opened: that would free data.

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::op;
 use xsan_api::text::names;
-use xsan_api::{ShutDown, ShutdownReport, StopResult, StoppedNode};
+use xsan_api::{ErrorCode, ShutDown, ShutdownReport, StopResult, StoppedNode};
 use xsan_cluster::maps::answers;
 use xsan_cluster::shutdown::{Progress, Shutdown, Step};
-use xsan_cluster::{ClusterError, Facts};
+use xsan_cluster::{ClusterError, Facts, refused};
 use xsan_env::Moment;
 use xsan_types::{ErrorKind, NodeId};
 
@@ -54,11 +54,9 @@ fn refuse_clients(facts: &Facts) -> Result<(), ClusterError> {
     if used.is_empty() {
         return Ok(());
     }
-    Err(ClusterError::Refused {
-        kind: ErrorKind::Invalid,
-        message: format!("nothing was stopped, because clients are using {}", names(&used)),
-        next_step: "shut their guests down and unmap their devices, or pass --force to disconnect them".to_owned(),
-    })
+    let message = format!("nothing was stopped, because clients are using {}", names(&used));
+    let next_step = "shut their guests down and unmap their devices, or pass --force to disconnect them";
+    Err(refused(ErrorKind::Invalid, message, next_step).with_code(ErrorCode::InUse))
 }
 
 struct Coordinator {

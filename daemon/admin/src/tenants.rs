@@ -37,7 +37,7 @@ pub(crate) fn check_name(view: &MetaState, caller: &Caller, name: &str, source: 
         let message = format!("the names of tenant {tenant} must start with {tenant}_");
         return Err(ApiError::of_kind(FORBIDDEN, message, "add that prefix"));
     }
-    if source.is_some_and(|source| tenants::owner(view, source) != tenants::owner(view, name)) {
+    if source.is_some_and(|source| view.tenant_of(source) != view.tenant_of(name)) {
         guard::require(caller, Role::Admin, "move data to or from a tenant")?;
     }
     Ok(())

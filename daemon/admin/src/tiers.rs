@@ -6,15 +6,14 @@ use crate::commit;
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::{Command, Tier};
-use xsan_api::Done;
 use xsan_api::op;
-use xsan_api::{SetTier, TierInfo};
+use xsan_api::{Done, ErrorCode, SetTier, TierInfo, command};
 use xsan_cluster::capacity::Held;
-use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Facts, NodeReport};
+use xsan_cluster::{ClusterError, refused};
 use xsan_control::status::tiers::infos;
-use xsan_types::PoolId;
+use xsan_types::{ErrorKind, PoolId};
 
 pub(super) fn routes() -> Routes {
     Routes::new().serve(op::list_tiers(), list).serve(op::set_tier(), change)
@@ -52,7 +51,14 @@ pub async fn set(
         place.ok_or_else(|| ClusterError::Invalid(format!("pool {name} has no bucket; specify one with --tier")))?;
     // Something may be on its way to the other one at any moment.
     if before.is_some_and(|before| before != place) {
-        return Err(ClusterError::TierInUse { pool: name.to_owned() });
+        let message =
+            format!("pool {name} already has a different bucket, which may hold data or have uploads in progress");
+        let next_step = format!(
+            "remove the current bucket first: run `{}`, and run it again when `xsan tier status` shows that the bucket \
+             holds no needed data",
+            command!("pool set {} --no-tier", name)
+        );
+        return Err(refused(ErrorKind::Invalid, message, next_step).with_code(ErrorCode::InUse));
     }
     // What is not as it was is not marked anew: data may be missing there.
     let is_new = view.tiers.values().all(|tier| tier.place != place);

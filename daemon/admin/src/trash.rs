@@ -18,13 +18,13 @@ use xsan_api::op;
 use xsan_api::{ApiError, Caller, Done, PurgeVolume, Severity, command};
 use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
-use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
 use xsan_cluster::reserve::limits_in_use;
+use xsan_cluster::{ClusterError, refused};
 use xsan_control::status::trash_condition;
 use xsan_control::trash::{PASS_SECONDS, SHORT_PERCENT};
-use xsan_types::VolumeId;
+use xsan_types::{ErrorKind, VolumeId};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -227,8 +227,8 @@ async fn delete_permanently(cluster: &dyn Cluster, volume: &Volume, how: DeleteV
     delete_all(cluster, volume.name.as_str(), how).await?;
     cluster.vacate(volume.id, how.force).await?;
     let mut outcome = cluster.retire(volume.id).await;
-    if had_snapshots && let Err(ClusterError::Refused { message, .. }) = &mut outcome {
-        message.push_str("; its snapshots have already been deleted");
+    if had_snapshots && let Err(ClusterError::Api(refusal)) = &mut outcome {
+        refusal.message.push_str("; its snapshots have already been deleted");
     }
     outcome
 }
@@ -279,7 +279,10 @@ pub async fn restore(
     let volume = view.trashed_named(name).filter(|it| commit::may_mean(it));
     let volume = volume.ok_or_else(|| ClusterError::NotInTrash(name.to_owned()))?.id;
     let new_name: Name = request.name.unwrap_or_else(|| name.to_owned()).parse()?;
-    let taken = || ClusterError::RestoreExists { name: name.to_owned(), taken: new_name.to_string() };
+    let taken = || {
+        let next_step = format!("restore it under another name: `{}`", command!("volume restore {} --as NEW", name));
+        refused(ErrorKind::Exists, format!("volume {:?} already exists", new_name.as_str()), next_step)
+    };
     if view.volume_named(new_name.as_str()).is_some() {
         return Err(taken());
     }
@@ -290,10 +293,10 @@ pub async fn restore(
     }
     match commit(cluster, Batch::from_iter(steps), &response).await {
         Ok(_) => {}
-        Err(ClusterError::Refused { kind: kind @ xsan_types::ErrorKind::NoSpace, message, .. }) => {
+        Err(ClusterError::Api(refusal)) if refusal.error_kind() == ErrorKind::NoSpace => {
             let next_step =
                 format!("restore it without one: `{}`", command!("volume restore {} --no-space-reservation", name));
-            return Err(ClusterError::Refused { kind, message, next_step });
+            return Err(ApiError { next_step: Some(next_step), ..refusal }.into());
         }
         Err(ClusterError::Meta(MetaError::NameTaken)) => return Err(taken()),
         Err(ClusterError::Meta(MetaError::NoVolume(_))) => return Err(ClusterError::NotInTrash(name.to_owned())),

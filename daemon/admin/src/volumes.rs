@@ -18,13 +18,13 @@ use xsan_api::{
     ShareVolume, Started, VolumeDetails, VolumeSummary, command,
 };
 use xsan_cluster::capacity::Room;
-use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
+use xsan_cluster::{ClusterError, refused};
 use xsan_control::status::volume_details;
 use xsan_https::guard;
 use xsan_serving::protocol::ChangeSize;
-use xsan_types::VolumeId;
+use xsan_types::{ErrorKind, VolumeId, format_bytes};
 
 /// From this fill level, garbage included, the status of one volume examines the others too.
 const MAY_BE_FULL_PERCENT: u64 = 95;
@@ -228,11 +228,14 @@ async fn change_volume(
     let resize = async {
         let Some(size) = request.size.map(volume_bytes).transpose()? else { return Ok(()) };
         if size < old && !request.shrink {
-            let mut error = xsan_api::ApiError::from(ClusterError::Shrinks { name: name.clone(), old, new: size });
-            if caller.role < Role::Admin {
-                error.next_step = Some("only an admin can shrink a volume".to_owned());
-            }
-            return Err(error.into());
+            let (from, to) = (format_bytes(old), format_bytes(size));
+            let message =
+                format!("shrinking volume {name:?} from {from} to {to} would discard the data beyond the new size");
+            let next_step = match caller.role < Role::Admin {
+                true => "only an admin can shrink a volume",
+                false => "if you do not need that data, repeat the command with `--shrink`",
+            };
+            return Err(refused(ErrorKind::Invalid, message, next_step).with_code(xsan_api::ErrorCode::WouldShrink));
         }
         if let Some(serving) = admin.cluster.serving().filter(|_| size < old) {
             serving.refuse_disconnected(volume).await?;

@@ -7,10 +7,10 @@ use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
 use std::path::PathBuf;
 use xsan_api::text::counted;
-use xsan_api::{ADD_FILE_SPACE, ADD_SPACE, AVOID_DATA_LOSS, ApiError, DeleteVolume, DisconnectedClient, command};
+use xsan_api::{ADD_FILE_SPACE, ADD_SPACE, AVOID_DATA_LOSS, ApiError, DeleteVolume, command};
 use xsan_env::quote::shell;
 use xsan_pool::PoolError;
-use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
+use xsan_types::{DeviceId, ErrorKind, RegisterError};
 
 /// Why a command was not done. The text says what is wrong; [`ClusterError::next_step`] what to do.
 #[derive(Debug, thiserror::Error)]
@@ -21,9 +21,6 @@ pub enum ClusterError {
     /// No such pool.
     #[error("pool {0:?} does not exist")]
     NoPool(String),
-    /// There is no pool at all; the command that makes one.
-    #[error("the cluster has no pool yet, and a volume needs one")]
-    NoPoolYet(String),
     /// No such node.
     #[error("node {0:?} does not exist")]
     NoNode(String),
@@ -40,24 +37,6 @@ pub enum ClusterError {
         volume: String,
         /// Which.
         snapshot: String,
-    },
-    /// There is a snapshot of that name.
-    #[error("volume {volume:?} already has a snapshot {snapshot:?}")]
-    SnapshotExists {
-        /// Of which.
-        volume: String,
-        /// Which.
-        snapshot: String,
-    },
-    /// A snapshot cannot be deleted yet.
-    #[error("snapshot {volume}@{snapshot} is locked until {until}")]
-    SnapshotLocked {
-        /// Of which.
-        volume: String,
-        /// Which.
-        snapshot: String,
-        /// In UTC.
-        until: String,
     },
     /// The volume has snapshots that would go with it.
     #[error("volume {name:?} has {}, which would be deleted with it", counted(*count, "snapshot"))]
@@ -83,68 +62,9 @@ pub enum ClusterError {
         /// How many.
         clients: usize,
     },
-    /// There is a pool of that name.
-    #[error("pool {0:?} already exists")]
-    PoolExists(String),
-    /// Volumes still have data in it.
-    #[error("volume {volume:?} is still migrating out of pool {pool:?}")]
-    PoolIsLeft {
-        /// Which.
-        pool: String,
-        /// The name of one.
-        volume: String,
-    },
-    /// The pool has volumes.
-    #[error("pool {pool:?} contains {}, including {volume:?}", counted(*count, "volume"))]
-    PoolInUse {
-        /// Which.
-        pool: String,
-        /// How many.
-        count: usize,
-        /// The name of one.
-        volume: String,
-    },
-    /// The pool has no volumes but deleted ones.
-    #[error("pool {pool:?} still has volumes in the trash, including {volume:?}")]
-    PoolHasTrash {
-        /// Which.
-        pool: String,
-        /// The name of one.
-        volume: String,
-    },
-    /// Deleted clones read the volume's data.
-    #[error("volume {name:?} cannot be deleted permanently: these clones in the trash depend on it: {}", clones.join(", "))]
-    HasTrashedClones {
-        /// Which.
-        name: String,
-        /// Their names.
-        clones: Vec<String>,
-    },
     /// No volume of that name can be had back.
     #[error("volume {0:?} is not in the trash")]
     NotInTrash(String),
-    /// A volume that is to be had back would have the name of another one.
-    #[error("volume {taken:?} already exists")]
-    RestoreExists {
-        /// Its name in the trash.
-        name: String,
-        /// The name that it would have.
-        taken: String,
-    },
-    /// Nobody said that a volume may lose its end.
-    #[error(
-        "shrinking volume {name:?} from {} to {} would discard the data beyond the new size",
-        format_bytes(*old),
-        format_bytes(*new)
-    )]
-    Shrinks {
-        /// Which.
-        name: String,
-        /// Its size in bytes.
-        old: u64,
-        /// The wanted one.
-        new: u64,
-    },
     /// The volume has clients.
     #[error("volume {name:?} is in use by {}", counted(*clients, "client"))]
     InUse {
@@ -152,14 +72,6 @@ pub enum ClusterError {
         name: String,
         /// How many.
         clients: usize,
-    },
-    /// The volume has clients that may reconnect.
-    #[error("{}", DisconnectedClient::refusal(name, clients))]
-    Disconnected {
-        /// The volume.
-        name: String,
-        /// The clients.
-        clients: Vec<DisconnectedClient>,
     },
     /// Another node serves the volume, for clients of its own.
     #[error("volume {name:?} is served by {node}")]
@@ -194,17 +106,6 @@ pub enum ClusterError {
         /// What its server met.
         why: String,
     },
-    /// Another process is this node.
-    #[error("node {node} is already running at {address}: this directory is a copy of its files")]
-    Cloned {
-        /// Its name.
-        node: String,
-        /// Where the other one answers.
-        address: String,
-    },
-    /// The directory is that of no member.
-    #[error("{0} does not belong to a cluster yet")]
-    NoMember(PathBuf),
     /// The directory is that of a member.
     #[error("{0} already belongs to a cluster")]
     Member(PathBuf),
@@ -258,34 +159,9 @@ pub enum ClusterError {
         /// Volumes that have a journal member on the device.
         volumes: Vec<String>,
     },
-    /// A disk for a new cluster holds data of an existing one.
-    #[error("{path} holds data of cluster {cluster}; nothing on it was changed")]
-    HoldsCluster {
-        /// The disk.
-        path: PathBuf,
-        /// The cluster.
-        cluster: xsan_types::ClusterId,
-    },
     /// A host could not join.
     #[error("cannot join: {0}")]
     Join(String),
-    /// A place that cannot be a pool's bucket.
-    #[error("this host cannot use {place}: {why}")]
-    NoBucket {
-        /// Where.
-        place: String,
-        /// What it said.
-        why: String,
-    },
-    /// Data of a pool is in its bucket, or may be.
-    #[error("pool {pool} already has a different bucket, which may hold data or have uploads in progress")]
-    TierInUse {
-        /// Which.
-        pool: String,
-    },
-    /// Some hosts run an older release, and would stop at what was asked for.
-    #[error("this operation requires the new release on all hosts, but these run an older one: {0}")]
-    OlderHosts(String),
     /// Some hosts may run an older release.
     #[error("this operation requires the new release on all hosts, but these are not responding: {0}")]
     SilentHosts(String),
@@ -303,9 +179,6 @@ pub enum ClusterError {
     /// What was to be done for a client is of no use to it any more.
     #[error("the client has disconnected")]
     Left,
-    /// Another process runs on the directory.
-    #[error("another process is already running the cluster in {0}")]
-    Busy(PathBuf),
     /// The directory holds a cluster of another size.
     #[error("the cluster in {dir} has {found} nodes, but {asked} were requested")]
     NodeCount {
@@ -316,17 +189,7 @@ pub enum ClusterError {
         /// Asked for.
         asked: usize,
     },
-    /// A refusal that only one place raises, with its own advice.
-    #[error("{message}")]
-    Refused {
-        /// Decides the exit code.
-        kind: ErrorKind,
-        /// What is wrong.
-        message: String,
-        /// What to do.
-        next_step: String,
-    },
-    /// A refusal that already has the form of the API.
+    /// A refusal that nobody tells from others, with its own advice.
     #[error("{}", .0.message)]
     Api(ApiError),
     /// A request that makes no sense.
@@ -346,17 +209,6 @@ pub enum ClusterError {
     /// Metadata refused.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// The metadata replica is damaged, and no other host can repair it.
-    #[error("the metadata replica in {} is damaged or missing ({damage}), and no other host is known to have one", path.display())]
-    ReplicaDamaged {
-        /// Its directory.
-        path: PathBuf,
-        /// What is wrong with it.
-        damage: String,
-    },
-    /// The host has seen two histories of the metadata.
-    #[error("this host is halted, because the metadata has two different histories (METADATA_DIVERGED)")]
-    Halted,
     /// Stored metadata cannot be opened.
     #[error("the metadata cannot be opened: {0}")]
     Format(#[from] FormatError),
@@ -401,6 +253,11 @@ impl From<ApiError> for ClusterError {
     }
 }
 
+/// A refusal that only one place raises. `kind` decides the exit code.
+pub fn refused(kind: ErrorKind, message: impl Into<String>, next_step: impl AsRef<str>) -> ClusterError {
+    ApiError::new(kind, message, next_step.as_ref()).into()
+}
+
 impl ClusterError {
     /// The same error with a code for programs.
     #[must_use]
@@ -418,39 +275,21 @@ impl ClusterError {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::NoVolume(_) | Self::NoPool(_) | Self::NoNode(_) | Self::NoDevice(_) => ErrorKind::NotFound,
-            Self::NoPoolYet(_) => ErrorKind::NotFound,
-            Self::VolumeExists(_) | Self::SnapshotExists { .. } => ErrorKind::Exists,
-            Self::NoSnapshot { .. } => ErrorKind::NotFound,
-            Self::SnapshotLocked { .. } | Self::HasSnapshots { .. } | Self::HasClones { .. } => ErrorKind::Invalid,
-            Self::RollbackInUse { .. } | Self::HasTrashedClones { .. } => ErrorKind::Invalid,
-            Self::Disconnected { .. } => ErrorKind::Invalid,
-            Self::NotInTrash(_) => ErrorKind::NotFound,
-            Self::RestoreExists { .. } => ErrorKind::Exists,
-            Self::OlderHosts(_) | Self::SilentHosts(_) => ErrorKind::Unavailable,
-            Self::PoolInUse { .. } | Self::PoolIsLeft { .. } | Self::PoolHasTrash { .. } | Self::Shrinks { .. } => {
+            Self::NoSnapshot { .. } | Self::NotInTrash(_) => ErrorKind::NotFound,
+            Self::VolumeExists(_) | Self::Foreign { .. } | Self::Member(_) | Self::Used(_) => ErrorKind::Exists,
+            Self::GivenUp { .. } | Self::Needed { .. } | Self::OlderCopy { .. } => ErrorKind::Exists,
+            Self::HasSnapshots { .. } | Self::HasClones { .. } | Self::RollbackInUse { .. } => ErrorKind::Invalid,
+            Self::InUse { .. } | Self::NodeCount { .. } | Self::Invalid(_) | Self::Name(_) => ErrorKind::Invalid,
+            Self::WouldLoseData(_) | Self::Held { .. } | Self::Join(_) | Self::AddedAlready { .. } => {
                 ErrorKind::Invalid
             }
-            Self::NoBucket { .. } | Self::TierInUse { .. } => ErrorKind::Invalid,
-            Self::PoolExists(_) => ErrorKind::Exists,
-            Self::InUse { .. } | Self::NodeCount { .. } | Self::Invalid(_) | Self::Name(_) => ErrorKind::Invalid,
-            Self::ServedElsewhere { .. } | Self::NoAnswer(_) | Self::Unread { .. } | Self::HandOver(_) => {
-                ErrorKind::Unavailable
-            }
-            Self::NoMember(_) => ErrorKind::NotFound,
+            Self::ServedElsewhere { .. } | Self::NoAnswer(_) | Self::Unread { .. } => ErrorKind::Unavailable,
+            Self::HandOver(_) | Self::SilentHosts(_) | Self::Node { .. } => ErrorKind::Unavailable,
             Self::Lost { .. } => ErrorKind::Corrupt,
-            Self::WouldLoseData(_) | Self::Held { .. } => ErrorKind::Invalid,
-            Self::Cloned { .. } | Self::Foreign { .. } | Self::Member(_) => ErrorKind::Exists,
-            Self::Used(_) | Self::GivenUp { .. } | Self::Needed { .. } => ErrorKind::Exists,
-            Self::OlderCopy { .. } | Self::HoldsCluster { .. } => ErrorKind::Exists,
-            Self::Join(_) | Self::AddedAlready { .. } => ErrorKind::Invalid,
-            Self::Refused { kind, .. } => *kind,
-            Self::Api(error) => error.error_kind(),
             Self::Closing | Self::Left => ErrorKind::Closed,
-            Self::Busy(_) => ErrorKind::Unavailable,
-            Self::Node { .. } => ErrorKind::Unavailable,
+            Self::Api(error) => error.error_kind(),
             Self::Meta(error) => error.kind(),
             Self::Format(error) => error.kind(),
-            Self::ReplicaDamaged { .. } | Self::Halted => ErrorKind::Corrupt,
             Self::Volume(error) => error.kind(),
             Self::Register(error) => error.kind(),
             Self::Store(error) => error.kind(),
@@ -493,25 +332,13 @@ impl ClusterError {
         Some(match self {
             Self::NoVolume(_) => "see `xsan volume list`, or `xsan volume trash` for deleted volumes".into(),
             Self::NotInTrash(_) => "see `xsan volume trash`".into(),
-            Self::RestoreExists { name, .. } => {
-                format!("restore it under another name: `{}`", command!("volume restore {} --as NEW", name))
-            }
             Self::HasSnapshots { .. } | Self::HasClones { .. } | Self::InUse { .. } => {
                 return self.deletion_advice(DeleteVolume::default(), false);
             }
-            Self::HasTrashedClones { clones, .. } => {
-                format!("delete the clones permanently first: `{}`", command!("volume delete {} --now", clones.first().map_or("NAME", String::as_str)))
-            }
-            Self::PoolHasTrash { volume, .. } => {
-                format!("check `xsan volume trash`, and permanently delete the volumes if you do not need them: `{}`", command!("volume delete {} --now", volume))
-            }
             Self::NoPool(_) => "see `xsan pool list`".into(),
-            Self::NoPoolYet(command) => format!("create a pool first: `{command}`"),
-            Self::VolumeExists(_) | Self::SnapshotExists { .. } => "choose another name".into(),
+            Self::VolumeExists(_) => "choose another name".into(),
             Self::NoSnapshot { volume, .. } => format!("see `{}`", command!("snapshot list {}", volume)),
-            Self::SnapshotLocked { .. } => "wait until the lock expires; it cannot be removed earlier".into(),
             Self::RollbackInUse { .. } => "shut down the guest first, or run `xsan volume unmap` on the host of a mapped device; nothing was changed".into(),
-            Self::OlderHosts(_) => "upgrade those hosts one at a time, then try again".into(),
             Self::Held { .. } => {
                 "upgrade all hosts and run `xsan cluster upgrade finalize`, which rules out a downgrade; then try again".into()
             }
@@ -521,25 +348,6 @@ impl ClusterError {
             }
             Self::NoNode(_) => "see `xsan node list`".into(),
             Self::NoDevice(_) => "see `xsan device list`".into(),
-            Self::NoBucket { place, .. } if !place.starts_with("s3:") => {
-                "the directory must exist, be shared by all hosts under the same path, and be writable by the daemon".into()
-            }
-            Self::NoBucket { .. } => {
-                "on every host, the daemon needs AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and \
-                 AWS_ENDPOINT_URL for providers other than Amazon, or an AWS profile; see docs/use/object-storage.md".into()
-            }
-            Self::TierInUse { pool } => {
-                format!(
-                    "remove the current bucket first: run `{}`, and run it again \
-                     when `xsan tier status` shows that the bucket holds no needed data", command!("pool set {} --no-tier", pool))
-            }
-            Self::PoolExists(_) => "use the existing pool, or choose another name: `xsan pool create NAME`".into(),
-            Self::PoolInUse { volume, .. } => {
-                format!("move the volumes to another pool (`{}`), or delete them", command!("volume set {} --pool POOL", volume))
-            }
-            Self::PoolIsLeft { .. } => "see `xsan job list` for the progress of the migration".into(),
-            Self::Shrinks { .. } => "if you do not need that data, repeat the command with `--shrink`".into(),
-            Self::Disconnected { name, .. } => DisconnectedClient::advice(name),
             Self::ServedElsewhere { name, .. } => format!("connect to that node, or move the volume here with `{}`", command!("volume attach {}", name)),
             Self::Lost { name, .. } => format!(
                 "if a host or disk that held the data still exists and is not marked lost, bring it back; \
@@ -549,24 +357,12 @@ impl ClusterError {
                  reports POOL_UNDERSIZED, add disks. Then try again".into(),
             Self::WouldLoseData(_) => AVOID_DATA_LOSS.into(),
             Self::NoAnswer(_) => "see `xsan status`".into(),
-            Self::Halted => "do not wipe any disk; stop the guests, stop the daemon on every host (`systemctl stop xsan`), and run \
-                 `xsan cluster recover --dry-run`; see docs/recover/restored-host.md".into(),
-            Self::NoMember(_) => "create a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
             Self::Needed { node, .. } => {
                 format!("do not wipe the disk; you can add it when {node} is down or `xsan device list` shows the device \
                      as missing")
             }
             Self::OlderCopy { path, .. } => format!(
                 "if the current disk still exists, add that instead (docs/recover/disk.md); otherwise run `{}`, which rebuilds what this copy lacks", command!("device add {} --accept-data-loss", path.display())),
-            Self::HoldsCluster { .. } => {
-                "if that cluster is running, join it with `xsan node join TOKEN --peer HOST --replace --name \
-                 NAME --device PATH`; if its hosts have lost their directories, run `xsan cluster recover`; to \
-                 reuse the disk, see docs/recover/disk.md"
-                    .into()
-            }
-            Self::ReplicaDamaged { .. } => {
-                "its files are unchanged, and the data disks hold a copy: restore it with `xsan cluster recover` (docs/recover/metadata-replica.md)".into()
-            }
             Self::AddedAlready { .. } => "if the disk was missing, it has returned by itself: check `xsan health`. To finish a `device replace`, or to release the path of a failed disk, run `xsan device remove OLD`".into(),
             Self::GivenUp { .. } => {
                 "keep the disk while `xsan health` reports a problem, because it may hold the only copy of some \
@@ -580,10 +376,6 @@ impl ClusterError {
                     shell(path)
                 )
             }
-            Self::Cloned { .. } => {
-                "do not run this copy; to move a node to another host, stop it on the old host first; to add a \
-                 node, run `xsan node join` with a new directory".into()
-            }
             Self::Foreign { .. } => {
                 "return the disk to its original host; to move or reuse it, see docs/recover/disk.md".into()
             }
@@ -593,14 +385,6 @@ impl ClusterError {
                  recovery left this host out, stop its daemon, run `rm {}`, and join with --replace",
                 shell(dir.join("identity.json"))
             ),
-            Self::Busy(dir) => {
-                format!(
-                    "a daemon that is stopping can need some seconds, so try again; otherwise stop the other process, \
-                     or connect to it: `{}`. If it was killed and `ps` shows it as <defunct>, it is waiting \
-                     for a disk that hangs: remove that disk, or reboot the host",
-                    command!("--admin {} status", dir.join("admin.sock").display())
-                )
-            }
             Self::Disk(_) => "specify a blank, unused disk; `lsblk -f` lists the disks and their contents".into(),
             Self::NodeCount { found, .. } => format!("omit `--nodes`, or pass `--nodes {found}`"),
             Self::Meta(MetaError::DeviceInUse(_)) => {
@@ -638,7 +422,6 @@ impl ClusterError {
             Self::Meta(MetaError::Placement(_)) => {
                 "use a scheme with fewer shards, or add nodes: each shard needs its own failure domain".into()
             }
-            Self::Refused { next_step, .. } => next_step.clone(),
             Self::Api(error) => return error.next_step.clone(),
             Self::Meta(MetaError::QuotaBytes { .. } | MetaError::QuotaVolumes(_)) => {
                 "each snapshot counts with its full size, and a deleted volume counts until it leaves the trash; an admin \

@@ -44,7 +44,7 @@ mod wait_cause;
 pub mod witness;
 pub mod zone;
 
-pub use error::ClusterError;
+pub use error::{ClusterError, refused};
 pub use events::Events;
 pub use member::{Member, PoolAccess};
 pub use report::Facts;

@@ -1,17 +1,17 @@
 //! A process's handle on its cluster: the metadata, and requests to the other hosts.
 
-use crate::error::ClusterError;
 use crate::maps::answers;
 use crate::peers::Peers;
 use crate::report::NodeReport;
 use crate::rpc::{self, Operation, Request};
+use crate::{ClusterError, refused};
 use raft_meta::{Command, Consensus, MetaError, MetaState, Outcome, RaftGroup, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_pool::Pool;
-use xsan_types::{NodeId, PoolId};
+use xsan_types::{ErrorKind, NodeId, PoolId};
 
 /// How long a host may take to send its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -77,11 +77,11 @@ impl Member {
     }
 
     /// Fails on a host that has seen two histories. Waiting does not end that.
-    ///
-    /// # Errors
-    /// `Halted`.
     pub fn check_not_halted(&self) -> Result<(), ClusterError> {
-        if self.group.known_history().has_diverged() { Err(ClusterError::Halted) } else { Ok(()) }
+        let message = "this host is halted, because the metadata has two different histories (METADATA_DIVERGED)";
+        let next_step = "do not wipe any disk; stop the guests, stop the daemon on every host (`systemctl stop xsan`), and run \
+                         `xsan cluster recover --dry-run`; see docs/recover/restored-host.md";
+        (!self.group.known_history().has_diverged()).ok_or_else(|| refused(ErrorKind::Corrupt, message, next_step))
     }
 
     /// The metadata with every change that was acknowledged before this call.

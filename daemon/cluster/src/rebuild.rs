@@ -2,11 +2,12 @@
 //! (docs/design/placement.md#helpers).
 
 use crate::rpc::{self, Operation, Request};
+use lsm_block::store::Holes;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
-use xsan_pool::{Filled, Helper, Order};
+use xsan_pool::{Helper, Order};
 use xsan_types::{Epoch, SegmentName, ShardIndex};
 use xsan_wire::{Class, Peer};
 
@@ -18,15 +19,6 @@ struct OrderFields {
     segment_bytes: u64,
     missing: Vec<ShardIndex>,
     epoch: Epoch,
-    gives_way: bool,
-}
-
-/// The JSON form of [`Filled`].
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Filled")]
-struct FilledFields {
-    missing: Vec<ShardIndex>,
-    gives_way: bool,
 }
 
 /// Asks a host to execute an order.
@@ -35,7 +27,12 @@ pub struct Rebuild(#[serde(with = "OrderFields")] pub Order);
 
 /// The response to [`Rebuild`].
 #[derive(Serialize, Deserialize)]
-pub struct Rebuilt(#[serde(with = "FilledFields")] pub Filled);
+pub struct Rebuilt {
+    /// The positions that are still missing.
+    pub missing: Vec<ShardIndex>,
+    /// Release 0.3.0 requires this field, and ignores its value.
+    pub gives_way: bool,
+}
 
 impl Request for Rebuild {
     const OPERATION: Operation = Operation::Rebuild;
@@ -48,9 +45,9 @@ impl Request for Rebuild {
 pub struct RemoteHelper(pub Arc<Peer>);
 
 impl Helper for RemoteHelper {
-    fn fill(&self, order: Order, patience: Duration) -> BoxFuture<'static, Option<Filled>> {
+    fn fill(&self, order: Order, patience: Duration) -> BoxFuture<'static, Option<Holes>> {
         let peer = Arc::clone(&self.0);
-        Box::pin(async move { Some(rpc::call(&peer, &Rebuild(order), patience).await?.0) })
+        Box::pin(async move { Some(Holes(rpc::call(&peer, &Rebuild(order), patience).await?.missing)) })
     }
 }
 
@@ -59,12 +56,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn orders_and_their_answers_travel_as_they_always_did() {
+    fn orders_and_their_answers_are_compatible_with_the_previous_release() {
         let request = r#"{"segment":{"volume":7,"generation":2,"number":9,"pg":{"pool":1,"index":3}},"segment_bytes":4096,"missing":[1,5],"epoch":12,"gives_way":false}"#;
         let read: Rebuild = serde_json::from_str(request).expect("an order");
         assert_eq!((read.0.segment.number, read.0.segment_bytes, read.0.epoch), (9, 4096, Epoch(12)));
-        assert_eq!(serde_json::to_string(&read).expect("JSON"), request);
-        let answer = Rebuilt(Filled { missing: vec![ShardIndex(5)], gives_way: true });
+        assert_eq!(serde_json::to_string(&read).expect("JSON"), request.replace(r#","gives_way":false"#, ""));
+        let answer = Rebuilt { missing: vec![ShardIndex(5)], gives_way: true };
         assert_eq!(serde_json::to_string(&answer).expect("JSON"), r#"{"missing":[5],"gives_way":true}"#);
     }
 }

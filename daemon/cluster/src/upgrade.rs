@@ -4,9 +4,9 @@
 //! host first stores its intent in the record that a hold would occupy, and only one of the two can succeed.
 
 use crate::Done;
-use crate::error::ClusterError;
 use crate::maps::answers;
 use crate::member::Member;
+use crate::{ClusterError, refused};
 use raft_meta::format::{FEATURE_VERSION, FEATURE_VERSION_MIN};
 use raft_meta::{MetaState, NodeState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
@@ -79,11 +79,11 @@ fn raising(view: &MetaState, version: u16) -> Transaction {
 
 fn holding(view: &MetaState) -> Result<Transaction, ClusterError> {
     let Some(next) = pending_version(view) else { return Ok(Gate::Held.store(view)) };
-    Err(ClusterError::Refused {
-        kind: ErrorKind::Invalid,
-        message: format!("it is too late for a hold: a host has begun to raise the feature version to {next}"),
-        next_step: "upgrade all hosts, then run `xsan cluster upgrade finalize`".to_owned(),
-    })
+    Err(refused(
+        ErrorKind::Invalid,
+        format!("it is too late for a hold: a host has begun to raise the feature version to {next}"),
+        "upgrade all hosts, then run `xsan cluster upgrade finalize`",
+    ))
 }
 
 /// `supported`: the name of each host, and its highest feature version if it responds.
@@ -94,11 +94,13 @@ fn check_supported(supported: &[(String, Option<u16>)], version: u16) -> Result<
     };
     let older = names(&|highest: Option<u16>| highest.is_some_and(|highest| highest < version));
     let silent = names(&|highest: Option<u16>| highest.is_none());
-    match (older.is_empty(), silent.is_empty()) {
-        (false, _) => Err(ClusterError::OlderHosts(older)),
-        (true, false) => Err(ClusterError::SilentHosts(silent)),
-        (true, true) => Ok(()),
+    if !older.is_empty() {
+        let message =
+            format!("this operation requires the new release on all hosts, but these run an older one: {older}");
+        let refusal = refused(ErrorKind::Unavailable, message, "upgrade those hosts one at a time, then try again");
+        return Err(refusal.with_code(xsan_api::ErrorCode::UpgradeRequired));
     }
+    silent.is_empty().ok_or(ClusterError::SilentHosts(silent))
 }
 
 impl Member {
@@ -163,14 +165,14 @@ impl Member {
         // If another host is newer than this one, the hold is meant for that upgrade.
         let newest = supported.iter().filter_map(|(_, highest)| *highest).fold(FEATURE_VERSION, u16::max);
         check_supported(&supported, newest).map_err(|error| match &error {
-            ClusterError::SilentHosts(names) => ClusterError::Refused {
-                kind: ErrorKind::Unavailable,
-                message: error.to_string(),
-                next_step: format!(
+            ClusterError::SilentHosts(names) => refused(
+                ErrorKind::Unavailable,
+                error.to_string(),
+                format!(
                     "bring the hosts back and try again; if they will not return, run `{}`",
                     command!("cluster upgrade finalize --without {}", names.replace(' ', ""))
                 ),
-            },
+            ),
             _ => error,
         })?;
         self.change_gate(|view| Ok(raising(view, FEATURE_VERSION))).await?;

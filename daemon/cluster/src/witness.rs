@@ -1,6 +1,6 @@
 //! What the witness refuses (docs/design/hosts.md#the-witness).
 
-use crate::ClusterError;
+use crate::{ClusterError, refused};
 use raft_meta::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -23,9 +23,9 @@ pub struct Contacts {
 pub fn refuse(view: &MetaState, node: Option<NodeId>) -> Result<(), ClusterError> {
     let Some(witness) = view.witness().filter(|witness| Some(witness.id) == node) else { return Ok(()) };
     let hosts: Vec<&str> = view.data_nodes().map(|node| node.name.as_str()).collect();
-    Err(ClusterError::Refused {
-        kind: ErrorKind::Invalid,
-        message: format!("node {} is a witness, which neither opens volumes nor holds their keys", witness.name),
-        next_step: format!("use one of the hosts: {}", names(&hosts)),
-    })
+    Err(refused(
+        ErrorKind::Invalid,
+        format!("node {} is a witness, which neither opens volumes nor holds their keys", witness.name),
+        format!("use one of the hosts: {}", names(&hosts)),
+    ))
 }

@@ -1,6 +1,6 @@
 //! The time zones of schedules. Their rules are built into the program, so they do not depend on the files of a host.
 
-use crate::error::ClusterError;
+use crate::{ClusterError, refused};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use raft_meta::{MetaState, ScheduleId};
@@ -24,11 +24,11 @@ impl Zone {
         }
         match TimeZone::get(name) {
             Ok(zone) if zone.iana_name().is_some() => Ok(Self(Some(zone))),
-            _ => Err(ClusterError::Refused {
-                kind: ErrorKind::Invalid,
-                message: format!("{name:?} is not a known time zone"),
-                next_step: "use a name such as Europe/Berlin or UTC; `timedatectl list-timezones` lists them".into(),
-            }),
+            _ => Err(refused(
+                ErrorKind::Invalid,
+                format!("{name:?} is not a known time zone"),
+                "use a name such as Europe/Berlin or UTC; `timedatectl list-timezones` lists them",
+            )),
         }
     }
 

@@ -4,12 +4,12 @@ use raft_meta::{MetaState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xsan_api::{ClassPlan, ClassStatus, PlannedMove};
-use xsan_cluster::ClusterError;
 use xsan_cluster::capacity::Room;
 use xsan_cluster::maps::node_name;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
 use xsan_cluster::reserve::{crowded_by, fill_limit};
+use xsan_cluster::{ClusterError, refused};
 use xsan_placement::assign_with_holes;
 use xsan_types::{DeviceId, ErrorKind, format_bytes};
 
@@ -76,9 +76,7 @@ pub fn plan(facts: &Facts, after: &MetaState) -> Result<ClassPlan, ClusterError>
             usable_bytes: Room::of(after, &known, &Pool { next: Some(Arc::new(new)), ..pool.clone() }).usable_bytes,
         });
     }
-    let refuse = |kind, message, advice: &str| {
-        Err(ClusterError::Refused { kind, message, next_step: format!("nothing was changed; {advice}") })
-    };
+    let refuse = |kind, message, advice: &str| Err(refused(kind, message, format!("nothing was changed; {advice}")));
     // New segments go to the destinations at once.
     let new_pools = after.pools.values().filter(|pool| !view.pools.contains_key(&pool.id));
     let mut destinations = incoming.keys().copied().chain(new_pools.flat_map(|pool| pool.table.devices()));

@@ -25,7 +25,7 @@ use crate::{certificates, events, leader};
 use raft_meta::detector::Options;
 use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use xsan_admin::Cluster;
@@ -108,12 +108,13 @@ impl Host {
     pub async fn open(
         env: &Env,
         dir: &Path,
+        file: &Path,
         settings: Settings,
         options: HostOptions,
         stop: impl Future<Output = ()>,
     ) -> Result<Option<Arc<Self>>, ClusterError> {
         crate::settings::check_block_cache(settings.block_cache_bytes()?)?;
-        let parts = Parts::of_machine(env, dir, settings, options).await?;
+        let parts = Parts::of_machine(env, dir, file, settings, options).await?;
         let new_addresses = NewAddresses::read(dir, parts.identity.node, &parts.settings.address);
         let (host, inputs) = Self::assemble(env, parts, new_addresses, None, options).await?;
         host.start_node_tasks(inputs);
@@ -192,7 +193,7 @@ impl Host {
         let addresses = AddressSettings { nbd: settings.nbd, interface: settings.service_interface.clone() };
         let serving = Serving::new(&member, volumes, pools, addresses, &dir);
         let settings_file =
-            Arc::new(SettingsFile { name: settings.name.clone(), dir: dir.clone(), path: OnceLock::new() });
+            Arc::new(SettingsFile { name: settings.name.clone(), dir: dir.clone(), path: parts.settings_file });
         serving.keys().set_host(Arc::new(OfHost {
             settings: settings.clone(),
             file: Arc::clone(&settings_file),
@@ -470,11 +471,6 @@ impl Host {
         }
     }
 
-    /// Names the file that the settings were read from. Changes of the devices are written there.
-    pub fn set_settings_file(&self, path: PathBuf) {
-        self.settings_file.path.get_or_init(|| path);
-    }
-
     /// The report of this host.
     pub async fn report(&self) -> NodeReport {
         self.report_on(None).await
@@ -533,7 +529,7 @@ impl Host {
 
     /// `None` for a host that was not started from a file, as in the simulator.
     async fn start_report(&self, report: &NodeReport) -> Option<StartReport> {
-        let (file, view) = (self.settings_file.path.get()?.clone(), self.view());
+        let (file, view) = (self.settings_file.path.clone()?, self.view());
         let works = |device: &DeviceId| {
             view.devices.contains_key(device) && report.devices.iter().any(|it| it.id == *device && !it.failed)
         };

@@ -47,9 +47,6 @@ impl Directory for LazyDirectory {
     fn remove(&self, name: &str) -> Pending<()> {
         self.call(name, OsDirectory::remove)
     }
-    fn list(&self) -> Pending<Vec<String>> {
-        self.call("", |directory, _| directory.list())
-    }
 }
 
 #[cfg(test)]

@@ -9,9 +9,9 @@ use raft_meta::{Consensus, FormatError, GroupOptions, MetaState, RaftGroup};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use xsan_cluster::ClusterError;
 use xsan_cluster::connectivity::Resolver;
 use xsan_cluster::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::os_disk::Backend;
 use xsan_env::scratch::Scratch;
 use xsan_env::{Directory, Disk, Env, Listener};
@@ -21,7 +21,7 @@ use xsan_storage::devices::{Disks, Os};
 use xsan_storage::files::lock_directory;
 use xsan_storage::memory::Budget;
 use xsan_storage::{Storage, metadata_copy};
-use xsan_types::{DeviceId, NodeId};
+use xsan_types::{DeviceId, ErrorKind, NodeId};
 use xsan_wire::config::{Endpoint, Limits};
 
 /// Connections from other nodes. Hosts aim at far fewer, but keep their lanes while the cluster grows (docs/design/scheduling.md#lanes).
@@ -84,6 +84,8 @@ pub struct Parts {
     pub dir: PathBuf,
     /// Its settings.
     pub settings: Settings,
+    /// The file that they were read from.
+    pub settings_file: Option<PathBuf>,
     /// Its identity.
     pub identity: Identity,
     /// Holds its audit log and its events.
@@ -109,19 +111,23 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Opens the resources of the node in `dir`.
+    /// Opens the resources of the node in `dir`, whose `settings` are those of `file`.
     ///
     /// # Errors
     /// `dir` belongs to no cluster, another process uses it, or a resource cannot be opened.
     pub async fn of_machine(
         env: &Env,
         dir: &Path,
+        file: &Path,
         settings: Settings,
         options: HostOptions,
     ) -> Result<Self, ClusterError> {
         let budget = Budget::new(settings.memory_budget_bytes()?)?;
         let lock = Some(lock_directory(env, dir).await?);
-        let identity = Identity::read(dir)?.ok_or_else(|| ClusterError::NoMember(dir.to_owned()))?;
+        let identity = Identity::read(dir)?.ok_or_else(|| {
+            let next_step = "create a cluster with `xsan cluster init`, or join one with `xsan node join`";
+            refused(ErrorKind::NotFound, format!("{} does not belong to a cluster yet", dir.display()), next_step)
+        })?;
         let buffers = budget.buffers(env, options.arena_bytes);
         let storage = Storage::start(env, options.backend, &buffers)?.with_budget(budget);
         let storage = storage.with_shared_writes(options.shares_writes);
@@ -164,7 +170,7 @@ impl Parts {
         let node = storage.open_node(identity.cluster, identity.node).await?;
         let (platform, paths) = (Arc::new(Os(storage.clone())), settings.device_paths(dir));
         let (mut disks, opened) = Disks::open_on(platform, &storage, &node, &settings.name, dir, paths).await;
-        disks.use_stable_names(|renamed| crate::settings::devices::rename(dir, renamed));
+        disks.use_stable_names(|renamed| crate::settings::devices::rename(file, renamed));
         let mut readable = disks.responding();
         readable.extend(opened.clone());
         if let Err(error) = prepare_repair(dir, &identity, &group, &readable).await {
@@ -176,6 +182,7 @@ impl Parts {
             lock,
             dir: dir.to_owned(),
             settings,
+            settings_file: Some(file.to_owned()),
             identity,
             logs: Arc::new(LazyDirectory::new(env, dir.join("log"))),
             storage,
@@ -208,6 +215,7 @@ impl Parts {
             lock: Some(lock),
             dir: dir.to_owned(),
             settings,
+            settings_file: None,
             identity: Identity { cluster, node: NO_NODE, authority, certificate, key, peers },
             logs: Arc::new(LazyDirectory::new(env, dir.join("log"))),
             storage,
@@ -267,7 +275,13 @@ pub async fn prepare_repair(
     let Some(damage) = group.condition().damage else { return Ok(()) };
     let path = dir.join("meta");
     if rejoin::peers(&group.view(), identity).is_empty() {
-        return Err(ClusterError::ReplicaDamaged { path, damage });
+        let message = format!(
+            "the metadata replica in {} is damaged or missing ({damage}), and no other host is known to have one",
+            path.display()
+        );
+        let next_step = "its files are unchanged, and the data disks hold a copy: restore it with `xsan cluster recover` \
+                         (docs/recover/metadata-replica.md)";
+        return Err(refused(ErrorKind::Corrupt, message, next_step));
     }
     tracing::error!(
         path = %path.display(), damage,
@@ -294,7 +308,13 @@ async fn refuse_clone(
         let is_there = links.is_there(env, own, CLONE_ANSWERS_WITHIN).await;
         links.forget(own);
         if is_there {
-            return Err(ClusterError::Cloned { node: settings.name.clone(), address });
+            let message = format!(
+                "node {} is already running at {address}: this directory is a copy of its files",
+                settings.name
+            );
+            let next_step = "do not run this copy; to move a node to another host, stop it on the old host first; to add \
+                             a node, run `xsan node join` with a new directory";
+            return Err(refused(ErrorKind::Exists, message, next_step));
         }
     }
     Ok(())

@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
-use xsan_api::{ApiError, Caller, Origin};
+use xsan_api::{ApiError, Caller, ErrorCode, Origin};
 use xsan_env::Mutex;
 use xsan_env::descriptors::Refusals;
 use xsan_env::{Env, Listener, Moment, Stream, descriptors};
@@ -347,7 +347,7 @@ impl Shared {
             let message = format!("the daemon is busy: it processes at most {} requests at once", self.requests_max);
             self.limits.refusals.record(&message);
             let error = ApiError::new(ErrorKind::Unavailable, message, "retry when other commands have finished");
-            return refusal(StatusCode::SERVICE_UNAVAILABLE, error);
+            return refusal(StatusCode::SERVICE_UNAVAILABLE, error.with_code(ErrorCode::Busy));
         }
         let request = request.map(|_| Body::from(body));
         let response = match &self.served {

@@ -9,7 +9,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use xsan_api::{API_TOKEN_PREFIX as PREFIX, api_token_name, command};
 use xsan_api::{ApiTokenInfo, ApiTokenState, Caller, CreateApiToken, CreatedApiToken, Role};
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::ErrorKind;
 
 const SECRET_BYTES: usize = 32;
@@ -78,10 +78,6 @@ impl Token {
 
 fn hash(text: &str) -> [u8; 32] {
     digest(&SHA256, text.as_bytes()).as_ref().try_into().expect("SHA-256 has 32 bytes")
-}
-
-fn refused(kind: ErrorKind, message: String, next_step: &str) -> ClusterError {
-    ClusterError::Refused { kind, message, next_step: next_step.to_owned() }
 }
 
 /// Identifies the sender of a request by its `Authorization` header.

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify, oneshot};
 use xsan_api::Problem;
-use xsan_cluster::{ClusterError, Member};
+use xsan_cluster::{ClusterError, Member, refused};
 use xsan_env::Moment;
 use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
@@ -238,5 +238,5 @@ pub(crate) fn lack(loaded: &Loaded, id: KeyId) -> String {
 }
 
 fn unavailable(message: String) -> ClusterError {
-    ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step: xsan_api::SUPPLY_KEY.to_owned() }
+    refused(ErrorKind::Unavailable, message, xsan_api::SUPPLY_KEY)
 }

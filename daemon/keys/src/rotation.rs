@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use xsan_api::{HealthCode, HostKeys, KeyRotation, KeyStatus, Problem, SUPPLY_KEY, Severity};
-use xsan_cluster::ClusterError;
 use xsan_cluster::maps::answers;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::{DeviceId, ErrorKind, NodeId, VolumeId};
 
 /// Covers a read of the source that has to wait for another one, and the wait for the metadata copies.
@@ -73,13 +73,13 @@ fn newest(hosts: &[Host]) -> Result<KeyId, ClusterError> {
     let own = hosts.iter().find(|host| host.is_own).and_then(|host| host.checked.as_ref());
     let loaded = own.map_or(Ok(&[][..]), |checked| checked.loaded.as_deref());
     let why = loaded.err().map_or("it is not a member of the cluster", String::as_str);
-    loaded.ok().and_then(<[KeyId]>::last).copied().ok_or_else(|| ClusterError::Refused {
-        kind: ErrorKind::Invalid,
-        message: format!("this host has no cluster key: {why}"),
-        next_step:
+    loaded.ok().and_then(<[KeyId]>::last).copied().ok_or_else(|| {
+        refused(
+            ErrorKind::Invalid,
+            format!("this host has no cluster key: {why}"),
             "create a key with `xsan key generate FILE`, copy it to all hosts, and set key_file or key_command in \
-                    each xsan.toml; for `xsan dev`, pass --key-file. See docs/use/encryption.md"
-                .to_owned(),
+                    each xsan.toml; for `xsan dev`, pass --key-file. See docs/use/encryption.md",
+        )
     })
 }
 
@@ -90,11 +90,11 @@ fn require(hosts: &[Host], needed: &BTreeSet<KeyId>) -> Result<(), ClusterError>
     if problems.is_empty() {
         return Ok(());
     }
-    Err(ClusterError::Refused {
-        kind: ErrorKind::Invalid,
-        message: format!("not all hosts have the cluster key. {}", problems.join(". ")),
-        next_step: "give all hosts the same keys first, and check them with `xsan key status`".to_owned(),
-    })
+    Err(refused(
+        ErrorKind::Invalid,
+        format!("not all hosts have the cluster key. {}", problems.join(". ")),
+        "give all hosts the same keys first, and check them with `xsan key status`",
+    ))
 }
 
 /// The warning for a host whose source lacks one of `needed`.
@@ -235,11 +235,11 @@ impl Keyring {
         let hosts = self.survey(false).await;
         let silent: Vec<&str> = hosts.iter().filter(|host| host.checked.is_none()).map(|host| &*host.name).collect();
         if !silent.is_empty() {
-            return Err(ClusterError::Refused {
-                kind: ErrorKind::Unavailable,
-                message: format!("cannot check that these hosts have the new key: {}", silent.join(", ")),
-                next_step: "bring them online, or replace them (docs/recover/host.md), and try again".to_owned(),
-            });
+            return Err(refused(
+                ErrorKind::Unavailable,
+                format!("cannot check that these hosts have the new key: {}", silent.join(", ")),
+                "bring them online, or replace them (docs/recover/host.md), and try again",
+            ));
         }
         let new = to.map_or_else(|| newest(&hosts), Ok)?;
         let switch = |view: &MetaState, transaction: &mut Transaction| {

@@ -38,14 +38,10 @@ pub use site::Site;
 pub use tasks::{Task, Tasks};
 
 use xsan_api::ApiError;
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::ErrorKind;
 
 type Result<T, E = ClusterError> = std::result::Result<T, E>;
-
-fn refused(kind: ErrorKind, message: impl Into<String>, next_step: &str) -> ClusterError {
-    ApiError::new(kind, message, next_step).into()
-}
 
 fn invalid<T>(message: impl Into<String>, next_step: &str) -> Result<T> {
     Err(refused(ErrorKind::Invalid, message, next_step))

@@ -103,7 +103,11 @@ fn delete_snapshot(view: &MetaState, batch: &mut Batch, pin: PinId, now_millis: 
     let is_mapped = snapshot_device(view, pin.volume, Some(snapshot.name.as_str())).is_some();
     if snapshot.locked_until_millis <= now_millis && !is_mapped {
         batch.push(Command::Snapshot(SnapshotCommand::Expect { pin, name: snapshot.name.clone() }));
-        batch.push(Command::Snapshot(view.delete_snapshot_command(pin.volume, snapshot.name.clone(), now_millis)));
+        batch.push(Command::Snapshot(SnapshotCommand::DeleteUnmapped {
+            volume: pin.volume,
+            name: snapshot.name.clone(),
+            now_millis,
+        }));
     }
 }
 

@@ -11,7 +11,7 @@ use xsan_api::client::{Client, ClientError};
 use xsan_api::{ApiError, FreezeMode};
 use xsan_backup::Consistency;
 use xsan_backup_client::freeze::Freezer;
-use xsan_backup_client::{Freeze, Guest, list_guests, snapshot_guest};
+use xsan_backup_client::{Guest, list_guests, snapshot_guest};
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::maps::answers;
 use xsan_cluster::rpc::Request;
@@ -85,14 +85,9 @@ impl Scheduler {
     /// Handles [`SnapshotGuest`].
     pub async fn snapshot_guest(&self, request: SnapshotGuest) -> Option<Result<Consistency, ApiError>> {
         let (env, domain, node_dir) = (&self.member.env, &request.guest.domain, self.runner.get()?.node_dir()?);
-        let freeze = match request.guest.freeze {
-            FreezeMode::IfPossible => Freeze::IfPossible,
-            FreezeMode::Required => Freeze::Required,
-            FreezeMode::Never => Freeze::Never,
-        };
         let mut freezer = Freezer::of_this_program(env.clone(), domain, Some(node_dir.to_owned()));
         let snapshot = Box::pin(async { request.snapshots.create(&self.serving).await.map_err(ClientError::from) });
-        let created = snapshot_guest(freeze, &mut freezer, &logger(), snapshot).await;
+        let created = snapshot_guest(request.guest.freeze, &mut freezer, &logger(), snapshot).await;
         Some(freezer.thaw().await.and(created).map(|((), consistency)| consistency).map_err(ApiError::from))
     }
 }

@@ -28,7 +28,6 @@ impl Group {
                     "all volumes of the schedule are deleted, incomplete or replicas".into(),
                 ));
             }
-            [name] => vec![serving.pin(name).await?],
             names => serving.pin_group(names).await?,
         };
         let created_millis = member.recorded_time().await?.millis;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::{Env, Mutex};
 use xsan_types::{ErrorKind, NodeId, VolumeId};
 
@@ -27,7 +27,7 @@ const ATTEMPTS: u32 = 4;
 
 /// The usual cause is a new owner, where another attempt succeeds.
 fn not_paused(message: &str) -> ClusterError {
-    ClusterError::Refused { kind: ErrorKind::Fenced, message: message.into(), next_step: "try again".into() }
+    refused(ErrorKind::Fenced, message, "try again")
 }
 
 /// A volume of this process that takes part in a group snapshot.

@@ -5,7 +5,7 @@
 use raft_meta::ownership::OwnershipCommand;
 use raft_meta::{Command, MetaState};
 use std::collections::BTreeMap;
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::{ErrorKind, VolumeId};
 
 tokio::task_local! {
@@ -65,11 +65,11 @@ impl Guard {
 
 /// The error of a command that a client has overtaken.
 pub fn opened() -> ClusterError {
-    ClusterError::Refused {
-        kind: ErrorKind::Unavailable,
-        message: "the operation was stopped, because a client has opened the volume".to_owned(),
-        next_step: "check the volume's clients, and repeat the command if it is still needed".to_owned(),
-    }
+    refused(
+        ErrorKind::Unavailable,
+        "the operation was stopped, because a client has opened the volume",
+        "check the volume's clients, and repeat the command if it is still needed",
+    )
 }
 
 /// The numbers with which senders confirm a shrink or a forced release at its owner. A request that was stuck in the network has

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use xsan_api::{DisconnectedClient, Unreadable, kind_name};
 use xsan_cluster::rpc::{Operation, Request};
-use xsan_cluster::{ClusterError, request};
+use xsan_cluster::{ClusterError, refused, request};
 use xsan_types::{ErrorKind, VolumeId};
 use xsan_wire::Class;
 
@@ -24,7 +24,7 @@ pub(crate) fn failure(message: String, kind: Option<&str>) -> ClusterError {
         Invalid => ClusterError::Invalid(message),
         // That host is shutting down, not this one.
         Closed => moved(),
-        kind => ClusterError::Refused { kind, message, next_step: "see `xsan health`".into() },
+        kind => refused(kind, message, "see `xsan health`"),
     }
 }
 

@@ -4,9 +4,9 @@ use crate::ownership::{Demand, Ownership, POLL_EVERY};
 use crate::volumes::Attached;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_cluster::ClusterError;
 use xsan_cluster::member::PartialReport;
 use xsan_cluster::report::NodeReport;
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::Env;
 use xsan_types::{ErrorKind, NodeId, VolumeId};
 
@@ -39,11 +39,7 @@ pub(crate) async fn follow<T, F: Future<Output = Result<T, ClusterError>>>(
             Err(error) if has_moved(&error) && env.now().since(since) < FOLLOW_FOR => env.sleep(REPEAT_AFTER).await,
             Err(error) if has_moved(&error) => {
                 let next_step = "check `xsan health`, then try again".into();
-                return Err(ClusterError::Refused {
-                    kind: ErrorKind::Unavailable,
-                    message: error.to_string(),
-                    next_step,
-                });
+                return Err(refused(ErrorKind::Unavailable, error.to_string(), next_step));
             }
             outcome => return outcome,
         }

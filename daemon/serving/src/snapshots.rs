@@ -12,7 +12,7 @@ use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::mapped::snapshot_device;
 use xsan_cluster::schedule::{due_in, outdated};
 use xsan_cluster::zone::Zone;
-use xsan_cluster::{ClusterError, Member};
+use xsan_cluster::{ClusterError, Member, refused};
 use xsan_env::{Env, Moment};
 use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
@@ -38,7 +38,7 @@ pub async fn until_named<T, F: Future<Output = Result<T, ClusterError>>>(
     }
     let message =
         "the volume kept moving between nodes, or other snapshots kept interfering; no snapshot was created".into();
-    Err(ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step: "try again".into() })
+    Err(refused(ErrorKind::Unavailable, message, "try again"))
 }
 
 /// When volumes must be checked again, although the metadata has not changed them.
@@ -196,7 +196,7 @@ async fn snapshot_on_schedule(
         None => outdated(&Zone::of_snapshots(&view, volume), &schedule, &known, &time),
     };
     for name in unneeded.into_iter().filter(is_unmapped) {
-        meta.propose(Command::Snapshot(view.delete_snapshot_command(volume, name, now_millis))).await?;
+        meta.propose(Command::Snapshot(SnapshotCommand::DeleteUnmapped { volume, name, now_millis })).await?;
     }
     Ok(())
 }

@@ -326,8 +326,8 @@ impl Export for StandbyExport {
         self.change(move |here| here.trim(offset, length, fua))
     }
 
-    fn zero(&self, offset: u64, length: u64, fua: bool, no_hole: bool) -> Outcome<()> {
-        self.change(move |here| here.zero(offset, length, fua, no_hole))
+    fn zero(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
+        self.change(move |here| here.zero(offset, length, fua))
     }
 
     fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {

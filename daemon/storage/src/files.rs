@@ -4,9 +4,9 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::Env;
-use xsan_types::DeviceId;
+use xsan_types::{DeviceId, ErrorKind};
 
 /// The smallest default size of a device file.
 const DEVICE_BYTES_MIN: u64 = 1 << 30;
@@ -27,7 +27,7 @@ const LOCK_AGAIN: Duration = Duration::from_millis(50);
 /// Creates a directory and locks it for this process.
 ///
 /// # Errors
-/// `Busy`: another process has it.
+/// Another process has it.
 pub async fn lock_directory(env: &Env, dir: &Path) -> Result<std::fs::File, ClusterError> {
     let until = env.now().after(LOCK_FOR);
     loop {
@@ -36,7 +36,14 @@ pub async fn lock_directory(env: &Env, dir: &Path) -> Result<std::fs::File, Clus
             Ok(lock) => return Ok(lock),
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 if env.now() >= until {
-                    return Err(ClusterError::Busy(dir.to_owned()));
+                    let message = format!("another process is already running the cluster in {}", dir.display());
+                    let next_step = format!(
+                        "a daemon that is stopping can need some seconds, so try again; otherwise stop the other process, \
+                         or connect to it: `{}`. If it was killed and `ps` shows it as <defunct>, it is waiting \
+                         for a disk that hangs: remove that disk, or reboot the host",
+                        xsan_api::command!("--admin {} status", dir.join("admin.sock").display())
+                    );
+                    return Err(refused(ErrorKind::Unavailable, message, next_step));
                 }
                 env.sleep(LOCK_AGAIN).await;
             }

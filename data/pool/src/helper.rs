@@ -37,23 +37,12 @@ pub struct Order {
     pub missing: Vec<ShardIndex>,
     /// The owner's map. Under another one the order is void.
     pub epoch: Epoch,
-    /// Set only by older releases, whose owners throttle repair. It is ignored.
-    pub gives_way: bool,
-}
-
-/// What a helper answers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Filled {
-    /// Positions that are still missing. The others are on their devices, flushed.
-    pub missing: Vec<ShardIndex>,
-    /// Set only by older releases, whose helpers throttle repair. It is ignored.
-    pub gives_way: bool,
 }
 
 /// Another node, as one that takes orders.
 pub trait Helper: Send + Sync + 'static {
     /// Has it run [`crate::Pool::help`]. `None`: it has not done that, or nothing is known after `patience`.
-    fn fill(&self, order: Order, patience: Duration) -> BoxFuture<'static, Option<Filled>>;
+    fn fill(&self, order: Order, patience: Duration) -> BoxFuture<'static, Option<Holes>>;
 }
 
 /// See `SegmentStore::repair_holes`. That a segment is lost is found in this process, and never taken from a helper.
@@ -73,13 +62,7 @@ pub(crate) async fn repair(
             let view = pool.view();
             // The slots are held while the owner does the work instead, or a helper that refuses at once would attract all orders.
             let (_slots, helper) = choose(&pool, &view, segment, &holes).await.unzip();
-            let order = Order {
-                segment,
-                segment_bytes: bytes,
-                missing: holes.0.clone(),
-                epoch: view.map.epoch,
-                gives_way: false,
-            };
+            let order = Order { segment, segment_bytes: bytes, missing: holes.0.clone(), epoch: view.map.epoch };
             match send(helper.flatten(), order).await {
                 Some(left) => Ok(left),
                 None => repair_here().await,
@@ -101,8 +84,8 @@ pub(crate) async fn repair(
 async fn send(helper: Option<Arc<dyn Helper>>, order: Order) -> Option<Holes> {
     let holes = order.missing.clone();
     let answer = helper?.fill(order, ANSWERS_WITHIN);
-    let filled = answer.await?;
-    let left: Vec<ShardIndex> = holes.iter().copied().filter(|hole| filled.missing.contains(hole)).collect();
+    let Holes(missing) = answer.await?;
+    let left: Vec<ShardIndex> = holes.iter().copied().filter(|hole| missing.contains(hole)).collect();
     (left.len() < holes.len()).then_some(Holes(left))
 }
 
@@ -150,15 +133,14 @@ fn node_slot(view: &View, of: &Link) -> Slot {
 }
 
 /// See [`crate::Pool::help`].
-pub(crate) async fn help(pool: Arc<Pool>, order: Order) -> Option<Filled> {
-    let Order { segment, segment_bytes, missing, epoch, .. } = order;
+pub(crate) async fn help(pool: Arc<Pool>, order: Order) -> Option<Holes> {
+    let Order { segment, segment_bytes, missing, epoch } = order;
     let fill = async {
         wait_for_epoch(&pool, epoch).await;
         let fill = holes::repair(Arc::clone(&pool), segment, segment_bytes, Holes(missing), Some(BEGINS_WITHIN));
         under_map(&pool, epoch, fill).await
     };
-    let left = pool.env.timeout(HELPS_FOR, fill).await??.ok()?;
-    Some(Filled { missing: left.0, gives_way: false })
+    pool.env.timeout(HELPS_FOR, fill).await??.ok()
 }
 
 /// What `work` answers, if the map is that of `epoch` from its beginning to its end. It is given up with the map.

@@ -51,7 +51,7 @@ mod view;
 pub use bucket::{Answer, Bucket, Troubles};
 pub use config::{News, PoolConfig, WorkLimits};
 pub use error::PoolError;
-pub use helper::{Filled, Helper, Order};
+pub use helper::{Helper, Order};
 pub use home::{HomeStore, Pools};
 pub use load::Loads;
 pub use pool::Pool;

@@ -6,7 +6,7 @@ use crate::bucket::{Bucket, Cold, Troubles};
 use crate::config::PoolConfig;
 use crate::error::PoolError;
 use crate::garbage::Garbage;
-use crate::helper::{self, Filled, Order};
+use crate::helper::{self, Order};
 use crate::load::{self, HedgeBudget};
 use crate::salvage::Salvages;
 use crate::space::Full;
@@ -100,9 +100,9 @@ impl Pool {
         task::run_beside(&self.env, "compute shard", work).await
     }
 
-    /// Fills missing positions for an owner in another process. `None`: that has failed, has taken too long, or the owner
-    /// has another map.
-    pub async fn help(self: &Arc<Self>, order: Order) -> Option<Filled> {
+    /// Fills missing positions for an owner in another process, and returns those that are left. The others are on their
+    /// devices, flushed. `None`: that has failed, has taken too long, or the owner has another map.
+    pub async fn help(self: &Arc<Self>, order: Order) -> Option<Holes> {
         let worker = self.worker_for(order.segment);
         let work = helper::help(Arc::clone(self), order);
         task::run_beside(&worker, "help", async { Ok(work.await) }).await.ok()?

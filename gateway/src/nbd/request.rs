@@ -68,7 +68,6 @@ pub enum Command {
         offset: u64,
         length: u64,
         fua: bool,
-        no_hole: bool,
     },
     Status {
         offset: u64,
@@ -151,7 +150,7 @@ pub fn validate(request: &UnverifiedRequest, rules: &Rules) -> Result<Command, R
             if request.has(command_flag::FAST_ZERO) && !is_fast(offset, length, rules) {
                 return Err(refuse(Errno::NotSup, "zeroes within a block are not faster than a write"));
             }
-            Command::Zero { offset, length, fua, no_hole: request.has(command_flag::NO_HOLE) }
+            Command::Zero { offset, length, fua }
         }
         command::BLOCK_STATUS => {
             Command::Status { offset, length, one: request.has(command_flag::REQ_ONE), maps: rules.maps }

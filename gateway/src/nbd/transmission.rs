@@ -458,9 +458,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             }
             Command::Flush => Work::Change(export.flush()),
             Command::Trim { offset, length, fua } => self.change(move |export| export.trim(offset, length, fua)),
-            Command::Zero { offset, length, fua, no_hole } => {
-                self.change(move |export| export.zero(offset, length, fua, no_hole))
-            }
+            Command::Zero { offset, length, fua } => self.change(move |export| export.zero(offset, length, fua)),
             Command::Status { offset, length, one, maps } => {
                 let extents = if one { 1 } else { EXTENTS_PER_REPLY };
                 Work::Status(status(&**export, offset, length, extents, maps))

@@ -313,7 +313,7 @@ impl Device {
                 self.change_each(ranges, move |export, range| export.trim(range.offset, range.length, fua))
             }
             Asked::Zero(ranges) => {
-                self.change_each(ranges, move |export, range| export.zero(range.offset, range.length, fua, false))
+                self.change_each(ranges, move |export, range| export.zero(range.offset, range.length, fua))
             }
         };
         self.load.watch(&mut note.charge, !work.is_change());

@@ -42,7 +42,7 @@ async fn requests_wait_on_the_open_connection_until_their_data_returns() {
         }
         in_time("they are repeated", world.export.wait_started(6)).await;
         // Only a repetition can leave the data behind.
-        world.export.inner.zero(0, 4096, false, false).await.expect("zeroes");
+        world.export.inner.zero(0, 4096, false).await.expect("zeroes");
         world.export.fail_with(None);
         for cookie in cookies {
             client.wait(cookie).await.and_then(|reply| reply.succeeded()).expect("no error");

@@ -137,8 +137,8 @@ impl Export for Held {
     fn trim(&self, offset: u64, length: u64, fua: bool) -> BoxFuture<'static, Result<(), ExportError>> {
         self.gate(|inner| inner.trim(offset, length, fua))
     }
-    fn zero(&self, offset: u64, length: u64, fua: bool, no_hole: bool) -> BoxFuture<'static, Result<(), ExportError>> {
-        self.gate(|inner| inner.zero(offset, length, fua, no_hole))
+    fn zero(&self, offset: u64, length: u64, fua: bool) -> BoxFuture<'static, Result<(), ExportError>> {
+        self.gate(|inner| inner.zero(offset, length, fua))
     }
     fn status(
         &self,

@@ -30,8 +30,6 @@ pub trait Directory: Send + Sync + 'static {
     fn append(&self, name: &str) -> BoxFuture<'static, io::Result<Box<dyn AppendFile>>>;
     /// Removes a file durably; fine when there is none.
     fn remove(&self, name: &str) -> BoxFuture<'static, io::Result<()>>;
-    /// All names, sorted.
-    fn list(&self) -> BoxFuture<'static, io::Result<Vec<String>>>;
 }
 
 /// A file that grows at its end.

@@ -6,7 +6,7 @@ use std::fmt;
 
 /// A segment's name: used once, never again (P1). `number` grows over the whole life of a volume (it does not restart
 /// with a generation), so inside one volume the number alone is unique.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SegmentName {
     /// The volume whose log this is a piece of; only its owner may delete it (H14).
     pub volume: VolumeId,

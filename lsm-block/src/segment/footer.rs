@@ -36,7 +36,7 @@ pub struct FooterEntry {
 }
 
 /// A decoded footer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Footer {
     /// The segment it belongs to.
     pub segment: SegmentName,
@@ -46,13 +46,6 @@ pub struct Footer {
     pub crcs: Vec<Crc32c>,
     /// Those of the same positions.
     pub tags: Tags,
-}
-
-impl Default for Footer {
-    /// That of an empty segment, which has no name yet.
-    fn default() -> Self {
-        Self { segment: SegmentName::from_bytes(&[0; _]), entries: Vec::new(), crcs: Vec::new(), tags: Tags::default() }
-    }
 }
 
 /// Why bytes are not a footer.

@@ -96,7 +96,7 @@ pub struct Durability {
 }
 
 /// The header of a record.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordHeader {
     /// The segment.
     pub segment: SegmentName,
@@ -116,15 +116,6 @@ pub struct RecordHeader {
     pub crcs: Vec<Crc32c>,
     /// Those of the same blocks.
     pub tags: Tags,
-}
-
-impl Default for RecordHeader {
-    /// That of an empty record, which has no place yet.
-    fn default() -> Self {
-        let (offset, header_bytes, first_block, rows, durability, entries, crcs, tags) = Default::default();
-        let segment = SegmentName::from_bytes(&[0; _]);
-        Self { segment, offset, header_bytes, first_block, rows, durability, entries, crcs, tags }
-    }
 }
 
 /// Why bytes are not a record.

@@ -313,7 +313,7 @@ impl Volume {
 
     /// Allocation map in whole blocks, from the block of `offset`.
     pub fn allocation(&self, offset: u64, length: u64, runs_max: usize) -> Outcome<Vec<StatusRun>> {
-        let range = BlockRange::between(offset / BLOCK_BYTES, (offset + length).div_ceil(BLOCK_BYTES));
+        let range = BlockRange::between(offset / BLOCK_BYTES, offset.saturating_add(length).div_ceil(BLOCK_BYTES));
         let shared = Arc::clone(&self.shared);
         let checked = self.check(offset, length);
         Box::pin(async move {

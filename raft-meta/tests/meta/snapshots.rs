@@ -124,7 +124,8 @@ fn a_deletion_that_is_overtaken_by_a_mapping_is_refused() {
     use raft_meta::{Attachment, AttachmentChange, ClientId};
     let mut state = with_snapshot("first");
     state.apply(&Command::RaiseVersion { version: 24 }).unwrap();
-    let command = Command::Snapshot(state.delete_snapshot_command(VOLUME, name("first"), 7));
+    let command =
+        Command::Snapshot(SnapshotCommand::DeleteUnmapped { volume: VOLUME, name: name("first"), now_millis: 7 });
     assert_eq!(command.version(), 24);
     crate::golden::assert_commands("delete-unmapped-v1.bin", std::slice::from_ref(&command));
     let root = state.snapshots_of(VOLUME).next().unwrap().0;

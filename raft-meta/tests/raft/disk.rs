@@ -68,10 +68,6 @@ impl Directory for SlowDirectory {
             this.inner.remove(&name).await
         })
     }
-
-    fn list(&self) -> BoxFuture<'static, io::Result<Vec<String>>> {
-        self.inner.list()
-    }
 }
 
 struct SlowFile {

@@ -59,7 +59,7 @@ impl World {
         }
         for gateway in self.all_gateways() {
             let mut report = NodeReport::default();
-            report.add_volumes(&gateway.manager, |_| 0);
+            gateway.manager.report_all(&mut report, |_| 0);
             if self.canary == Canary::RebuiltLies {
                 self.call_whole(&mut report);
             }

@@ -12,6 +12,7 @@
 use crate::canary::{Canary, Liar};
 use crate::executor::{Dice, Executor, Owner, WORLD};
 use futures::FutureExt;
+use lsm_block::store::Holes;
 use raft_meta::{Command, Consensus, MetaError, MetaState, Outcome};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
-use xsan_pool::{Filled, Helper, Order};
+use xsan_pool::{Helper, Order};
 use xsan_serving::VolumeManager;
 use xsan_serving::rebuild;
 use xsan_types::{
@@ -310,9 +311,9 @@ impl NodeLink {
 }
 
 impl Helper for NodeLink {
-    fn fill(&self, order: Order, _: Duration) -> BoxFuture<'static, Option<Filled>> {
+    fn fill(&self, order: Order, _: Duration) -> BoxFuture<'static, Option<Holes>> {
         if self.liar.canary == Canary::HelperLies {
-            return Box::pin(std::future::ready(Some(Filled { missing: Vec::new(), gives_way: false })));
+            return Box::pin(std::future::ready(Some(Holes::default())));
         }
         let (env, volumes) = self.behind().clone().map(|behind| (behind.env, behind.volumes)).unzip();
         let help = async move { rebuild::execute(&volumes??, order).await };

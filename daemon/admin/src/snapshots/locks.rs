@@ -4,7 +4,7 @@ use super::{Which, name_of_time};
 use crate::cluster::Cluster;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{HealthCode, Problem, Severity};
-use xsan_cluster::error::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::ErrorKind;
 
 /// Why a lock whose date has passed by this host's clock still holds, and what to do.
@@ -24,12 +24,13 @@ fn cause(cluster: &dyn Cluster, until_millis: u64) -> (String, String) {
 /// The refusal to delete a snapshot that is locked until this time.
 pub(super) fn locked(cluster: &dyn Cluster, which: &Which, until_millis: u64) -> ClusterError {
     let (Which { volume, snapshot }, until) = (which.clone(), name_of_time(until_millis).replace('.', ":"));
-    if until_millis > cluster.env().wall_millis() {
-        return ClusterError::SnapshotLocked { volume, snapshot, until };
+    let mut message = format!("snapshot {volume}@{snapshot} is locked until {until}");
+    let mut next_step = "wait until the lock expires; it cannot be removed earlier".to_owned();
+    if until_millis <= cluster.env().wall_millis() {
+        let (cause, advice) = cause(cluster, until_millis);
+        (message, next_step) = (format!("{message}; {cause}"), advice);
     }
-    let (cause, next_step) = cause(cluster, until_millis);
-    let message = format!("snapshot {volume}@{snapshot} is locked until {until}; {cause}");
-    ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step }.with_code(xsan_api::ErrorCode::Locked)
+    refused(ErrorKind::Invalid, message, next_step).with_code(xsan_api::ErrorCode::Locked)
 }
 
 /// Reports the locks that hold although their dates have passed by the cluster's time, or by the later of two clocks.

@@ -14,8 +14,8 @@ use raft_meta::register::PINS_MAX;
 use raft_meta::{Batch, Command, MetaError, MetaState, Name, Snapshot, SnapshotCommand, Transaction, Volume};
 use std::collections::BTreeSet;
 use xsan_api::text::name_of_time;
-use xsan_api::{CreatedSnapshot, DeleteVolume, Done, Labels, RolledBack};
-use xsan_cluster::error::ClusterError;
+use xsan_api::{CreatedSnapshot, DeleteVolume, Done, ErrorCode, Labels, RolledBack, command};
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::{ErrorKind, VolumeId};
 
 /// A snapshot, by name: `VOLUME@SNAPSHOT`.
@@ -63,7 +63,8 @@ pub async fn create(
         // The metadata checks only when the snapshot is named, which may be after the import has finished.
         super::incomplete::refuse(&view, id, volume)?;
         if let Some(name) = given.as_ref().filter(|name| view.snapshot_named(id, name.as_str()).is_some()) {
-            return Err(ClusterError::SnapshotExists { volume: (*volume).clone(), snapshot: name.to_string() });
+            let message = format!("volume {volume:?} already has a snapshot {:?}", name.as_str());
+            return Err(refused(ErrorKind::Exists, message, "choose another name"));
         }
         if view.volume(id).is_some_and(|volume| volume.register().pins.len() >= PINS_MAX) {
             return invalid(format!(
@@ -126,8 +127,12 @@ pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterE
     let view = cluster.view();
     let (volume, name) = which.find(&view)?;
     xsan_cluster::replicas::refuse_point(&view, find_snapshot(&view, &which.volume, &which.snapshot)?)?;
-    propose_unless_locked(cluster, which, view.delete_snapshot_command(volume, name, cluster.time().confirmed_millis))
-        .await
+    propose_unless_locked(
+        cluster,
+        which,
+        SnapshotCommand::DeleteUnmapped { volume, name, now_millis: cluster.time().confirmed_millis },
+    )
+    .await
 }
 
 async fn propose_unless_locked(
@@ -208,11 +213,16 @@ pub(crate) fn refuse_read(view: &MetaState, volume: &Volume) -> Result<(), Clust
         clones.into_iter().filter_map(|clone| view.volume(clone)).map(|clone| clone.name.to_string()).collect()
     };
     let (name, clones, trashed) = (volume.name.to_string(), names(clones), names(trashed));
-    match (clones.is_empty(), trashed.is_empty()) {
-        (false, _) => Err(ClusterError::HasClones { name, clones }),
-        (true, false) => Err(ClusterError::HasTrashedClones { name, clones: trashed }),
-        (true, true) => Ok(()),
+    if !clones.is_empty() {
+        return Err(ClusterError::HasClones { name, clones });
     }
+    let Some(first) = trashed.first() else { return Ok(()) };
+    let message = format!(
+        "volume {name:?} cannot be deleted permanently: these clones in the trash depend on it: {}",
+        trashed.join(", ")
+    );
+    let next_step = format!("delete the clones permanently first: `{}`", command!("volume delete {} --now", first));
+    Err(refused(ErrorKind::Invalid, message, next_step).with_code(ErrorCode::HasClones))
 }
 
 /// Why a volume cannot be deleted that has a locked snapshot.

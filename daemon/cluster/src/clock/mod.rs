@@ -9,8 +9,8 @@ mod timers;
 pub use jumps::Jumps;
 pub use keeper::RecordedTime;
 
-use crate::error::ClusterError;
 use crate::member::Member;
+use crate::{ClusterError, refused};
 use raft_meta::{MetaState, NodeState, Schedule, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -164,7 +164,7 @@ impl Member {
             tries += 1;
             if !awaits_reading || tries > READING_TRIES {
                 let (message, next_step) = (format!("cannot lock a snapshot, because {reason}"), next_step.into());
-                return Err(ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step });
+                return Err(refused(ErrorKind::Unavailable, message, next_step));
             }
             self.env.sleep(READING_EVERY).await;
         }

@@ -8,13 +8,10 @@ pub(super) fn of(error: &ClusterError) -> Option<ErrorCode> {
     use ClusterError as E;
     Some(match error {
         E::HasSnapshots { .. } => ErrorCode::HasSnapshots,
-        E::HasClones { .. } | E::HasTrashedClones { .. } => ErrorCode::HasClones,
-        E::InUse { .. } | E::RollbackInUse { .. } | E::Disconnected { .. } => ErrorCode::InUse,
-        E::PoolInUse { .. } | E::PoolIsLeft { .. } | E::PoolHasTrash { .. } | E::TierInUse { .. } => ErrorCode::InUse,
-        E::SnapshotLocked { .. } => ErrorCode::Locked,
-        E::Shrinks { .. } => ErrorCode::WouldShrink,
+        E::HasClones { .. } => ErrorCode::HasClones,
+        E::InUse { .. } | E::RollbackInUse { .. } => ErrorCode::InUse,
         E::WouldLoseData(_) => ErrorCode::WouldLoseData,
-        E::OlderHosts(_) | E::Held { .. } => ErrorCode::UpgradeRequired,
+        E::Held { .. } => ErrorCode::UpgradeRequired,
         E::Meta(error) => return of_metadata(error),
         _ => return None,
     })

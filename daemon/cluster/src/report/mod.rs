@@ -273,11 +273,6 @@ impl NodeReport {
             ..Self::default()
         }
     }
-
-    /// Adds the volumes of the process; `clients` counts those of a volume.
-    pub fn add_volumes(&mut self, volumes: &impl ServedVolumes, clients: impl Fn(VolumeId) -> usize) {
-        volumes.report(self, &clients);
-    }
 }
 
 /// What processes say of themselves.
@@ -294,10 +289,4 @@ impl Reports {
     pub fn all(&self) -> impl Iterator<Item = &NodeReport> {
         self.nodes.values().chain(&self.others)
     }
-}
-
-/// The volumes that a process serves, as a source of its report.
-pub trait ServedVolumes {
-    /// Adds them to `report`; `clients` counts the clients of a volume.
-    fn report(&self, report: &mut NodeReport, clients: &dyn Fn(VolumeId) -> usize);
 }

@@ -1,6 +1,6 @@
 //! The snapshots of backup schedules. A name holds the schedule's ID and the number of the attempt that created it.
 
-use raft_meta::{BackupSchedule, Command, MetaState, Name, Snapshot, Volume};
+use raft_meta::{BackupSchedule, Command, MetaState, Name, Snapshot, SnapshotCommand, Volume};
 use std::collections::BTreeSet;
 use std::ops::RangeBounds;
 use xsan_cluster::backup_tasks::scheduled_volumes;
@@ -28,7 +28,8 @@ fn of_volume(view: &MetaState, volume: VolumeId) -> impl Iterator<Item = (u32, u
 }
 
 fn delete(view: &MetaState, volume: VolumeId, snapshot: &Snapshot, now_millis: u64) -> Option<Command> {
-    let command = || Command::Snapshot(view.delete_snapshot_command(volume, snapshot.name.clone(), now_millis));
+    let command =
+        || Command::Snapshot(SnapshotCommand::DeleteUnmapped { volume, name: snapshot.name.clone(), now_millis });
     let is_mapped = xsan_cluster::mapped::snapshot_device(view, volume, Some(snapshot.name.as_str())).is_some();
     (snapshot.locked_until_millis <= now_millis && !is_mapped).then(command)
 }

@@ -2,7 +2,7 @@
 
 use super::messages::Member;
 use raft_meta::name::NAME_BYTES_MAX;
-use xsan_cluster::error::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::ErrorKind;
 
 /// A member, and whether its address is one of this machine's.
@@ -29,16 +29,14 @@ pub(super) fn default_host(hostname: &str, address: &str, members: &[Located<'_>
     // This may be the offline host itself, reinstalled with a new address.
     if let Some(Located { member, .. }) = namesakes().next().filter(|_| !namesakes().any(|other| other.member.is_up)) {
         let (name, address) = (&member.name, &member.address);
-        return Err(ClusterError::Refused {
-            kind: ErrorKind::Invalid,
-            message: format!(
-                "cannot join: node {name} at {address} is offline and has this machine's host name, {hostname}"
-            ),
-            next_step: format!(
+        return Err(refused(
+            ErrorKind::Invalid,
+            format!("cannot join: node {name} at {address} is offline and has this machine's host name, {hostname}"),
+            format!(
                 "if this machine replaces it, add `--replace --name {name}`; if it is an additional machine, give it a name of \
                  its own with `--host NAME`"
             ),
-        });
+        ));
     }
     let ip = address.rsplit_once(':').map_or(address, |(ip, _)| ip);
     let parts: Vec<&str> = ip.split(|c: char| !c.is_ascii_alphanumeric()).filter(|part| !part.is_empty()).collect();

@@ -12,7 +12,7 @@ use xsan_storage::Storage;
 use xsan_storage::disks::blank::{given_twice, refuse_repeated, refuse_used};
 use xsan_storage::disks::label::{check_cluster, read_label};
 use xsan_storage::files::{index_of, share_of_space};
-use xsan_types::{ClusterId, DeviceId, NodeId};
+use xsan_types::{ClusterId, DeviceId, ErrorKind, NodeId};
 
 /// Bytes from a device's start in which both copies of its superblock and its signature lie (docs/format/device.md).
 const SUPERBLOCKS_BYTES: usize = 128 << 10;
@@ -92,7 +92,13 @@ impl<'a> NewDisks<'a> {
 
     fn bring(&mut self, label: &DiskLabel, path: &Path, cluster: Option<ClusterId>) -> Result<(), ClusterError> {
         let DeviceIdentity { cluster: found, device, .. } = label.identity;
-        let cluster = cluster.ok_or_else(|| ClusterError::HoldsCluster { path: path.to_owned(), cluster: found })?;
+        let cluster = cluster.ok_or_else(|| {
+            let message = format!("{} holds data of cluster {found}; nothing on it was changed", path.display());
+            let next_step = "if that cluster is running, join it with `xsan node join TOKEN --peer HOST --replace --name \
+                             NAME --device PATH`; if its hosts have lost their directories, run `xsan cluster recover`; to \
+                             reuse the disk, see docs/recover/disk.md";
+            xsan_cluster::refused(ErrorKind::Exists, message, next_step)
+        })?;
         check_cluster(label, path, cluster)?;
         if let Some(other) = self.brought.iter().find(|other| other.device == device) {
             let (one, other) = (other.path.display(), path.display());

@@ -7,7 +7,7 @@ use super::preflight::check_alone;
 use crate::settings;
 use crate::settings::Settings;
 use std::path::Path;
-use xsan_cluster::error::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::Env;
 use xsan_storage::files::lock_directory;
 use xsan_types::{ClusterId, ErrorKind, NodeId};
@@ -52,11 +52,11 @@ pub async fn resume(
     let file = place.dir.join(settings::FILE);
     let stored = Settings::read(&file)?;
     if !asks_same(&stored) {
-        return Err(ClusterError::Refused {
-            kind: ErrorKind::Exists,
-            message: format!("an earlier attempt created node {} with another name, location or disks", stored.name),
-            next_step: format!("repeat the command with the name, host, rack, zone and devices in {}", file.display()),
-        });
+        return Err(refused(
+            ErrorKind::Exists,
+            format!("an earlier attempt created node {} with another name, location or disks", stored.name),
+            format!("repeat the command with the name, host, rack, zone and devices in {}", file.display()),
+        ));
     }
     let Settings { listen, address, nbd, metrics_listen, .. } = place.settings.clone();
     place.settings = Settings { listen, address, nbd, metrics_listen, ..stored };

@@ -6,7 +6,7 @@ use raft_meta::{Command, Consensus, MetaState};
 use std::time::Duration;
 use xsan_cluster::connectivity::links::Links;
 use xsan_cluster::upgrade::oldest_release;
-use xsan_cluster::{ClusterError, Member};
+use xsan_cluster::{ClusterError, Member, refused};
 use xsan_types::{ErrorKind, NodeId};
 
 /// How often the leader checks which version the hosts support.
@@ -31,18 +31,18 @@ pub(crate) async fn refuse_older_hosts(links: &Links, view: &MetaState, own: Nod
         return Ok(());
     }
     let previous = oldest_release(FEATURE_VERSION_MIN);
-    Err(ClusterError::Refused {
-        kind: ErrorKind::Invalid,
-        message: format!(
+    Err(refused(
+        ErrorKind::Invalid,
+        format!(
             "a rolling upgrade needs feature version {FEATURE_VERSION_MIN}, but the cluster has {version}, and these hosts run an \
              older release: {}",
             older.join(", ")
         ),
-        next_step: format!(
+        format!(
             "run release {previous} on all hosts, including this one, then run `xsan cluster upgrade finalize`, and upgrade again; \
              or stop all hosts, and upgrade them together"
         ),
-    })
+    ))
 }
 
 /// Returns when the cluster has [`FEATURE_VERSION_MIN`] (docs/design/metadata.md#older-clusters). Nothing may be served before.

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_api::command;
-use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::node_name;
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Listener};
 use xsan_types::{ClusterId, ErrorKind};
@@ -301,7 +301,7 @@ fn ask_for_choice(histories: Vec<History>, progress: Progress<'_>) -> ClusterErr
          what was written before it. See docs/recover/restored-host.md",
         Vec::from_iter(flags).join(" or ")
     );
-    ClusterError::Refused { kind: ErrorKind::Invalid, message: Refusal::Diverged(histories).to_string(), next_step }
+    refused(ErrorKind::Invalid, Refusal::Diverged(histories).to_string(), next_step)
 }
 
 /// Answers participants.

@@ -5,7 +5,7 @@ use super::{FILE, Settings};
 use raft_meta::{Command, MetaError, MetaState, Name};
 use std::path::Path;
 use xsan_cluster::Member;
-use xsan_cluster::error::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::input;
 use xsan_storage::map::wait_for_newest;
 use xsan_types::{ErrorKind, NodeId};
@@ -14,7 +14,7 @@ use xsan_types::{ErrorKind, NodeId};
 const NAME_FILE: &str = "applied-name";
 
 pub(crate) fn refusal(message: String, next_step: String) -> ClusterError {
-    ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step }
+    refused(ErrorKind::Invalid, message, next_step)
 }
 
 /// Refuses settings that contradict what `view` knows of `node`.

@@ -3,7 +3,6 @@
 use super::{FILE, FILE_BYTES_MAX, FILE_MODE, Settings};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use xsan_cluster::ClusterError;
 use xsan_storage::devices::DeviceSettings;
 
@@ -11,8 +10,8 @@ use xsan_storage::devices::DeviceSettings;
 pub(crate) struct SettingsFile {
     pub name: String,
     pub dir: PathBuf,
-    /// Its path, if it is not [`FILE`] in `dir`.
-    pub path: OnceLock<PathBuf>,
+    /// The file that the daemon was started from. Without one, changes go to [`FILE`] in `dir`.
+    pub path: Option<PathBuf>,
 }
 
 impl DeviceSettings for SettingsFile {
@@ -23,7 +22,7 @@ impl DeviceSettings for SettingsFile {
         &self.dir
     }
     fn file(&self) -> PathBuf {
-        self.path.get().cloned().unwrap_or_else(|| self.dir.join(FILE))
+        self.path.clone().unwrap_or_else(|| self.dir.join(FILE))
     }
     fn paths(&self) -> Result<Vec<PathBuf>, ClusterError> {
         Ok(Settings::read(&self.file())?.device_paths(&self.dir))
@@ -54,11 +53,10 @@ fn with_devices(text: &str, paths: &[PathBuf]) -> Option<String> {
     Settings::parse(&edited).is_ok().then_some(edited)
 }
 
-/// Replaces the paths of disks in the settings of `dir`. It edits the text, so that comments are kept.
-pub(crate) fn rename(dir: &Path, renamed: &BTreeMap<PathBuf, PathBuf>) -> Result<(), ClusterError> {
-    let file = dir.join(FILE);
-    let text = xsan_env::input::read_text(&file, FILE_BYTES_MAX);
+/// Replaces the paths of disks in a settings file. It edits the text, so that comments are kept.
+pub(crate) fn rename(file: &Path, renamed: &BTreeMap<PathBuf, PathBuf>) -> Result<(), ClusterError> {
+    let text = xsan_env::input::read_text(file, FILE_BYTES_MAX);
     let text = text.map_err(ClusterError::io(format!("cannot read {}", file.display())))?;
     let text = renamed.iter().fold(text, |text, (old, new)| text.replace(&format!("{old:?}"), &format!("{new:?}")));
-    xsan_storage::files::replace(&file, text.as_bytes(), FILE_MODE)
+    xsan_storage::files::replace(file, text.as_bytes(), FILE_MODE)
 }

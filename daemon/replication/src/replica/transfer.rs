@@ -199,7 +199,7 @@ impl Target<'_> {
             let length = run.blocks() * BLOCK_BYTES;
             match run {
                 Run::Same(_) => {}
-                Run::Zeroes(_) => changes.push(self.export.zero(offset, length, false, false)),
+                Run::Zeroes(_) => changes.push(self.export.zero(offset, length, false)),
                 Run::Data(_) => {
                     let new = data.slice(at..at + length as usize);
                     at += new.len();

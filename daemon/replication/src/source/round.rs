@@ -92,7 +92,6 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
                 "free space at the sending site",
             ));
         }
-        _ if names.len() == 1 => Some(vec![serving.pin(&names[0]).await?]),
         _ => Some(serving.pin_group(&names).await?),
     };
     let id = member.env.random();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use xsan_cluster::cold_readers::Unshared;
 use xsan_cluster::maps::answers;
 use xsan_cluster::probe::{self, Probe};
-use xsan_cluster::{ClusterError, Member};
+use xsan_cluster::{ClusterError, Member, refused};
 use xsan_types::{ErrorKind, NodeId, PoolId};
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -74,7 +74,14 @@ impl ColdTiers {
     /// A host cannot use it, or does not respond.
     pub async fn adopt(&self, member: &Member, place: &str, is_new: bool) -> Result<(), ClusterError> {
         let (view, own) = (member.view(), member.own().unwrap_or_default());
-        let unusable = |why| ClusterError::NoBucket { place: place.to_owned(), why };
+        let next_step = if place.starts_with("s3:") {
+            "on every host, the daemon needs AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, and \
+             AWS_ENDPOINT_URL for providers other than Amazon, or an AWS profile; see docs/use/object-storage.md"
+        } else {
+            "the directory must exist, be shared by all hosts under the same path, and be writable by the daemon"
+        };
+        let unusable =
+            |why: String| refused(ErrorKind::Invalid, format!("this host cannot use {place}: {why}"), next_step);
         let failed_here = |why: Failure| unusable(why.unwrap_or_else(|| "it does not respond".to_owned()));
         if !is_new {
             return self.check_on(member, own, place, None).await.map_err(failed_here);
@@ -88,11 +95,11 @@ impl ColdTiers {
             let names: Vec<&str> = alike.filter_map(|(node, _)| Some(view.node(*node)?.name.as_str())).collect();
             return Err(match failure {
                 Some(why) => unusable(format!("on {}, {why}", names.join(", "))),
-                None => ClusterError::Refused {
-                    kind: ErrorKind::Unavailable,
-                    message: format!("{} did not confirm that they can read {place}", names.join(", ")),
-                    next_step: "try again when these hosts respond and are upgraded".to_owned(),
-                },
+                None => refused(
+                    ErrorKind::Unavailable,
+                    format!("{} did not confirm that they can read {place}", names.join(", ")),
+                    "try again when these hosts respond and are upgraded",
+                ),
             });
         }
         let objects = (self.opener)(place).map_err(unusable)?;

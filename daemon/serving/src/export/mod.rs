@@ -221,7 +221,7 @@ impl Export for VolumeExport {
         self.logged("trim", async move { attached.trim(offset, length, fua, &client_left).await })
     }
 
-    fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> Outcome<()> {
+    fn zero(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
         let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
         self.after_partial_blocks("zero", offset, length, move || async move {
             attached.zero(offset, length, fua, &client_left).await

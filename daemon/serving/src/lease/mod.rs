@@ -7,7 +7,7 @@ use futures::FutureExt;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::{Env, Moment};
 use xsan_types::ErrorKind;
 
@@ -73,11 +73,11 @@ fn expired(term: Duration) -> ClusterError {
 }
 
 pub(crate) fn stopped(reason: &str) -> ClusterError {
-    ClusterError::Refused {
-        kind: ErrorKind::Unavailable,
-        message: format!("the operation was stopped, because {reason}; its last step may still take effect"),
-        next_step: "check `xsan health` and the volume, and repeat the command if it is still needed".to_owned(),
-    }
+    refused(
+        ErrorKind::Unavailable,
+        format!("the operation was stopped, because {reason}; its last step may still take effect"),
+        "check `xsan health` and the volume, and repeat the command if it is still needed",
+    )
 }
 
 #[cfg(test)]

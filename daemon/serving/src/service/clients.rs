@@ -11,10 +11,10 @@ use raft_meta::{ClientId, MetaError, MetaState, Node, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{DisconnectedClient, command};
-use xsan_cluster::ClusterError;
 use xsan_cluster::mapped::snapshot_device;
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::unreported_clients;
+use xsan_cluster::{ClusterError, refused};
 use xsan_types::{ErrorKind, NodeId, VolumeId};
 
 /// How long a host may take to respond to [`Clients`].
@@ -43,7 +43,11 @@ impl Responses {
         let devices = xsan_cluster::mapped::devices(view, volume.id);
         let clients =
             Vec::from_iter(self.disconnected().filter(|client| !client.has_snapshot_among(&devices)).cloned());
-        clients.is_empty().ok_or_else(|| ClusterError::Disconnected { name: volume.name.to_string(), clients })
+        clients.is_empty().ok_or_else(|| {
+            let name = volume.name.as_str();
+            let (message, next_step) = (DisconnectedClient::refusal(name, &clients), DisconnectedClient::advice(name));
+            refused(ErrorKind::Invalid, message, next_step).with_code(xsan_api::ErrorCode::InUse)
+        })
     }
 }
 
@@ -210,7 +214,7 @@ impl Serving {
                 command!("volume release {} --client {}", volume.name, device.client)
             );
         }
-        Err(ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step })
+        Err(refused(ErrorKind::Invalid, message, next_step))
     }
 
     /// Releases the disconnected client with this ID, or all of them, and returns those that were released. It fences the writers

@@ -167,7 +167,7 @@ impl Serving {
     pub fn add_selected_to(&self, report: &mut NodeReport, volumes: Option<&[VolumeId]>) {
         let clients = |id| self.ownership.clients(id);
         if volumes.is_none() {
-            report.add_volumes(self.volumes(), |id| clients(id).len());
+            self.volumes().report_all(report, |id| clients(id).len());
             report.disconnected = self.attachments.all_disconnected();
             report.taking.extend(self.ownership.phases.volumes());
             report.tiers = self.pools.tiers().reports(&self.volumes().pools().all());

@@ -88,7 +88,7 @@ impl Serving {
             find_here(&this.member().env, &*this.ownership.open_for_peer(volume).await?, from).await
         });
         handlers.on(self, |this, _, rebuild::Rebuild(order)| async move {
-            rebuild::execute(this.volumes(), order).await.map(rebuild::Rebuilt)
+            Some(rebuild::Rebuilt { missing: rebuild::execute(this.volumes(), order).await?.0, gives_way: false })
         });
         handlers.on(self, |this, _, request: crate::power_cut::PowerCut| async move {
             Some(this.pools().witness().testify(this.member().env.now(), &request))
@@ -234,6 +234,9 @@ impl Serving {
 
     /// As [`Serving::pin`], for several volumes at one instant.
     pub async fn pin_group(&self, names: &[String]) -> Result<Vec<PinId>, ClusterError> {
+        if let [name] = names {
+            return Ok(vec![self.pin(name).await?]);
+        }
         self.refuse_sources(names.iter().map(String::as_str))?;
         let _turns = self.group_queues.enter(names).await;
         follow(&self.member().env, || group_snapshot::coordinate(&self.ownership, names)).await

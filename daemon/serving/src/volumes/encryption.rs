@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_keys::Keyring;
 use xsan_keys::records::wrapping_key;
 use xsan_types::{ErrorKind, VolumeId};
@@ -86,13 +86,12 @@ impl Attached {
         if !self.volume.encryption().needs_own_key || wrapping_key(&self.meta.view(), self.id).is_some() {
             return Ok(());
         }
-        Err(ClusterError::Refused {
-            kind: ErrorKind::Unavailable,
-            message: format!("volume {} has encrypted data, but the recovered metadata lacks its key", self.name()),
-            next_step: "the hosts and disks that were left out of the recovery may have the key: do not wipe them. \
-                        Otherwise, restore the volume from a backup"
-                .into(),
-        })
+        Err(refused(
+            ErrorKind::Unavailable,
+            format!("volume {} has encrypted data, but the recovered metadata lacks its key", self.name()),
+            "the hosts and disks that were left out of the recovery may have the key: do not wipe them. \
+                        Otherwise, restore the volume from a backup",
+        ))
     }
 
     /// Whether this host lacks the cluster key.

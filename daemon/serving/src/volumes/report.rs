@@ -4,7 +4,7 @@ use super::VolumeManager;
 use lsm_block::StoreError;
 use lsm_block::volume::{FREEING_SPACE, Health, VolumeStatus};
 use std::sync::Arc;
-use xsan_cluster::report::{NodeReport, ServedVolumes, WaitCause, volume_report};
+use xsan_cluster::report::{NodeReport, WaitCause, volume_report};
 use xsan_types::VolumeId;
 
 impl VolumeManager {
@@ -48,10 +48,9 @@ impl VolumeManager {
         }
         report.volumes.insert(id, base);
     }
-}
 
-impl ServedVolumes for VolumeManager {
-    fn report(&self, report: &mut NodeReport, clients: &dyn Fn(VolumeId) -> usize) {
+    /// Adds the volumes of this process; `clients` counts those of a volume.
+    pub fn report_all(&self, report: &mut NodeReport, clients: impl Fn(VolumeId) -> usize) {
         for (id, status) in self.statuses() {
             self.report_served(report, id, &status, clients(id));
         }

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_cluster::ClusterError;
 use xsan_cluster::ticks::until_next;
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::quote::shell;
 use xsan_env::{Disk, Moment};
 use xsan_node::{PassingFault, TestDepth};
@@ -196,7 +196,7 @@ impl Devices {
                 "check the disk and its cable with `dmesg`, and that the metadata has a quorum".to_owned(),
             ),
         };
-        ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step }
+        refused(ErrorKind::Unavailable, message, next_step)
     }
 }
 

@@ -4,7 +4,7 @@ use super::signatures::{Content, END_BYTES, Ends};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, refused};
 use xsan_env::quote::shell;
 use xsan_env::{BufPool, Disk};
 use xsan_types::ErrorKind;
@@ -34,11 +34,11 @@ pub async fn refuse_used(buffers: &BufPool, disk: &Arc<dyn Disk>, path: &Path) -
     if ends.signature_at_end().is_some() {
         wipe += &format!(" && {zero} count=1 oflag=seek_bytes seek={}", bytes - length);
     }
-    Err(ClusterError::Refused {
-        kind: ErrorKind::Exists,
-        message: format!("{} is not blank: it holds {name}", path.display()),
-        next_step: format!("if nothing on it is needed, erase its signatures: `{wipe}`"),
-    })
+    Err(refused(
+        ErrorKind::Exists,
+        format!("{} is not blank: it holds {name}", path.display()),
+        format!("if nothing on it is needed, erase its signatures: `{wipe}`"),
+    ))
 }
 
 /// What a path leads to, whatever its name.
@@ -89,5 +89,5 @@ pub fn given_twice(first: &Path, second: &Path) -> ClusterError {
         true => format!("the same disk is given twice: {}", first.display()),
         false => format!("the same disk is given twice: as {} and as {}", first.display(), second.display()),
     };
-    ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step: "give each disk once".into() }
+    refused(ErrorKind::Invalid, message, "give each disk once")
 }

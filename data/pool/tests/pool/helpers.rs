@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::BufPool;
 use xsan_env::runtime::BoxFuture;
-use xsan_pool::{Filled, Helper, Order, Pool, PoolConfig};
+use xsan_pool::{Helper, Order, Pool, PoolConfig};
 use xsan_types::{Epoch, PoolId, Random, Scheme, ShardIndex};
 
 const BYTES: u64 = 300_000;
@@ -18,13 +18,13 @@ const LACKING: usize = 4;
 /// Takes orders as it is told to.
 struct Taking<F>(F);
 
-impl<F: Fn(Order) -> BoxFuture<'static, Option<Filled>> + Send + Sync + 'static> Helper for Taking<F> {
-    fn fill(&self, order: Order, _: Duration) -> BoxFuture<'static, Option<Filled>> {
+impl<F: Fn(Order) -> BoxFuture<'static, Option<Holes>> + Send + Sync + 'static> Helper for Taking<F> {
+    fn fill(&self, order: Order, _: Duration) -> BoxFuture<'static, Option<Holes>> {
         self.0(order)
     }
 }
 
-fn carried_out_by(pool: &Arc<Pool>) -> impl Fn(Order) -> BoxFuture<'static, Option<Filled>> + use<> {
+fn carried_out_by(pool: &Arc<Pool>) -> impl Fn(Order) -> BoxFuture<'static, Option<Holes>> + use<> {
     let pool = Arc::clone(pool);
     move |order| {
         let pool = Arc::clone(&pool);
@@ -81,7 +81,7 @@ async fn the_owner_reads_nothing_of_a_segment_that_a_helper_fills() {
 #[tokio::test]
 async fn the_owner_fills_what_a_helper_refuses_or_leaves() {
     let cluster = with_holes(2).await;
-    for (number, answer) in [(1, None), (2, Some(Filled { missing: missing().0, gives_way: false }))] {
+    for (number, answer) in [(1, None), (2, Some(missing()))] {
         cluster.set_helper(&cluster.pool, Taking(move |_| Box::pin(std::future::ready(answer.clone())) as _));
         assert_eq!(cluster.store.repair_holes(segment(number), BYTES, missing()).await, Ok(Holes::default()));
         assert!(cluster.is_filled(number));
@@ -120,7 +120,7 @@ async fn a_new_map_ends_an_order_and_only_a_segment_that_is_urgent_then_keeps_it
 async fn a_helper_writes_nothing_under_another_map_or_for_an_order_that_makes_no_sense() {
     let cluster = with_holes(1).await;
     let epoch = cluster.view.epoch;
-    let order = Order { segment: segment(1), segment_bytes: BYTES, missing: missing().0, epoch, gives_way: false };
+    let order = Order { segment: segment(1), segment_bytes: BYTES, missing: missing().0, epoch };
     for wrong in [
         Order { epoch: Epoch(epoch.0 - 1), ..order.clone() },
         Order { epoch: epoch.next(), ..order.clone() },
@@ -130,10 +130,10 @@ async fn a_helper_writes_nothing_under_another_map_or_for_an_order_that_makes_no
         Order { missing: vec![ShardIndex(200)], ..order.clone() },
         Order { missing: (0..6).map(ShardIndex).collect(), ..order.clone() },
     ] {
-        let left = cluster.pool.help(wrong.clone()).await.map_or(missing().0, |filled| filled.missing);
+        let left = cluster.pool.help(wrong.clone()).await.map_or(missing().0, |left| left.0);
         assert!(left == missing().0 && cluster.shard(segment(1), LACKING).is_none(), "{wrong:?}");
     }
-    assert_eq!(cluster.pool.help(order).await, Some(Filled { missing: Vec::new(), gives_way: false }));
+    assert_eq!(cluster.pool.help(order).await, Some(Holes::default()));
 }
 
 #[tokio::test]

@@ -57,6 +57,11 @@ impl MemoryDirectory {
         self.0.lock().fault = None;
     }
 
+    /// The names of its files.
+    pub fn names(&self) -> Vec<String> {
+        self.0.lock().files.keys().cloned().collect()
+    }
+
     /// The process dies: open handles are dead, every answered call stays.
     pub fn crash_process(&self) {
         self.0.lock().crashes += 1;
@@ -152,11 +157,6 @@ impl Directory for MemoryDirectory {
                 Ok(())
             })
         })
-    }
-
-    fn list(&self) -> BoxFuture<'static, io::Result<Vec<String>>> {
-        let names = self.0.lock().files.keys().cloned().collect();
-        Box::pin(std::future::ready(Ok(names)))
     }
 }
 

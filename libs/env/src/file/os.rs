@@ -130,22 +130,6 @@ impl Inner {
             Ok(()) => sync_directory(&self.path),
         }
     }
-
-    fn list(&self) -> io::Result<Vec<String>> {
-        let fail = |source| file_error("list", &self.path, source);
-        let mut names = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(fail)? {
-            let entry = entry.map_err(fail)?;
-            let is_file = entry.file_type().map_err(fail)?.is_file();
-            match entry.file_name().into_string() {
-                Ok(name) if is_file && check_name(&name).is_ok() => names.push(name),
-                // Left-over temporary files, directories and foreign names are not ours to show.
-                _ => {}
-            }
-        }
-        names.sort_unstable();
-        Ok(names)
-    }
 }
 
 impl Directory for OsDirectory {
@@ -175,11 +159,6 @@ impl Directory for OsDirectory {
 
     fn remove(&self, name: &str) -> BoxFuture<'static, io::Result<()>> {
         self.work(name, Inner::remove)
-    }
-
-    fn list(&self) -> BoxFuture<'static, io::Result<Vec<String>>> {
-        let (env, inner) = (self.env.clone(), Arc::clone(&self.inner));
-        Box::pin(async move { env.blocking(move || inner.list()).await })
     }
 }
 

@@ -28,10 +28,10 @@ async fn what_was_replaced_appended_and_removed_is_read_back() {
         drop(log);
         assert_eq!(directory.append("log").await.expect("opened").bytes(), 5);
         assert_eq!(directory.read("log").await.expect("fine").as_deref(), Some(&b"abcd!"[..]));
-        assert_eq!(directory.list().await.expect("fine"), ["log", "x"]);
+        assert!(directory.read("x").await.expect("fine").is_some());
         directory.remove("x").await.expect("fine");
         directory.remove("x").await.expect("fine, too");
-        assert_eq!(directory.list().await.expect("fine"), ["log"]);
+        assert_eq!(directory.read("x").await.expect("fine"), None);
     }
 }
 

@@ -211,7 +211,7 @@ impl Machine {
 
     pub(super) async fn system_image(&self) -> SystemImage {
         let mut files = Vec::new();
-        for name in self.files().list().await.expect("a directory in memory") {
+        for name in self.files().names() {
             let bytes = self.files().read(&name).await.ok().flatten().expect("it was listed");
             files.push((name, bytes));
         }
@@ -374,6 +374,7 @@ impl Machine {
             logs: Arc::new(MemoryDirectory::new()),
             dir,
             settings: self.settings(),
+            settings_file: None,
             identity,
             storage: storage.with_budget(budget).with_progress_directory(progress),
             endpoint,

@@ -14,12 +14,13 @@ use serde_json::json;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use xsan_api::FreezeMode;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_backup::{GuestBackup, GuestDisk};
 use xsan_backup_client::freeze::{self, FreezeRecord, Freezer};
 use xsan_backup_client::{
-    Backup, Catalog, Freeze, GuestOptions, GuestRestore, GuestRestoreOptions, Store, back_up_guest, short_id,
+    Backup, Catalog, GuestOptions, GuestRestore, GuestRestoreOptions, Store, back_up_guest, short_id,
 };
 use xsan_env::os;
 
@@ -141,9 +142,9 @@ async fn thaw_abandoned(node_dir: &Path) -> Result<(), Failure> {
 async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<(), Failure> {
     let BackupArgs { domain, mut to, require_freeze, no_freeze } = args;
     let freeze = match (require_freeze, no_freeze) {
-        (true, _) => Freeze::Required,
-        (_, true) => Freeze::Never,
-        _ => Freeze::IfPossible,
+        (true, _) => FreezeMode::Required,
+        (_, true) => FreezeMode::Never,
+        _ => FreezeMode::IfPossible,
     };
     // A sandboxed command may be unable to write there.
     let node_dir = xsan_virt::disk::node_dir(&client.status().await?).ok();

@@ -68,7 +68,7 @@ pub(super) async fn prune(
     let filter = |backup: &Backup| args.volume.as_ref().is_none_or(|name| backup.name == *name);
     let retain = rule(&args).map(|rule| move |made| retention(&rule, made));
     let retain = retain.as_ref().map(|retain| retain as Retain<'_>);
-    let options = PruneOptions { retain, filter: Some(&filter), ids: &args.backups, unreadable: false };
+    let options = PruneOptions { retain, filter: Some(&filter), ids: &args.backups };
     let prune = Prune::plan(&store, &options).await?;
     let list = &prune.catalog.list;
     if let Some(name) = args.volume.as_ref().filter(|_| !list.backups.iter().any(filter)) {

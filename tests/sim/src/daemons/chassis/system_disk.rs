@@ -111,9 +111,6 @@ impl Directory for Stored<MemoryDirectory> {
     fn remove(&self, name: &str) -> Pending<'static, ()> {
         after(self.disk.check_write(), || self.inner.remove(name))
     }
-    fn list(&self) -> Pending<'static, Vec<String>> {
-        after(self.disk.check_read(), || self.inner.list())
-    }
 }
 
 impl AppendFile for Stored<Box<dyn AppendFile>> {

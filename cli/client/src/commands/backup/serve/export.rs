@@ -211,13 +211,7 @@ impl Export for Served {
         Box::pin(ready(Ok(())))
     }
 
-    fn zero(
-        &self,
-        offset: u64,
-        length: u64,
-        _fua: bool,
-        _no_hole: bool,
-    ) -> BoxFuture<'static, Result<(), ExportError>> {
+    fn zero(&self, offset: u64, length: u64, _fua: bool) -> BoxFuture<'static, Result<(), ExportError>> {
         let disk = Arc::clone(&self.disk);
         Box::pin(async move {
             let edges = disk.edges(offset..offset + length).await?;
