@@ -238,14 +238,14 @@ pub struct PoolStatus {
     pub rebuild_reserve: bool,
     /// Its space usage.
     #[serde(flatten)]
-    pub room: PoolRoom,
+    pub room: PoolUsage,
 }
 
 /// The space usage of a pool, as if no other pool shared its devices. Except for raw space, the figures exclude redundancy. `None`
 /// means unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct PoolRoom {
+pub struct PoolUsage {
     /// The raw space of all its devices.
     pub raw_bytes: Option<u64>,
     /// The raw space that guest data never fills.
@@ -290,8 +290,8 @@ pub struct PoolRoom {
     pub reservation_shortfall_bytes: Option<u64>,
 }
 
-impl PoolRoom {
-    /// [`PoolRoom::rebuild_covers`] as users call it: `host` or `disk`, for example.
+impl PoolUsage {
+    /// [`PoolUsage::rebuild_covers`] as users call it: `host` or `disk`, for example.
     pub fn rebuildable_loss(&self) -> Option<String> {
         self.rebuild_covers.map(|unit| if unit == FailureDomain::Device { "disk".to_owned() } else { unit.to_string() })
     }

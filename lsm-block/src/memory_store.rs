@@ -14,7 +14,7 @@ mod rows;
 
 pub use registers::MemoryRegisters;
 
-use crate::store::{GroupLoss, Home, SegmentStore, StoreError, StoreResult};
+use crate::store::{GroupLoss, SegmentStore, StoreError, StoreResult, TargetPool};
 use devices::{Device, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -144,7 +144,7 @@ impl MemoryStore {
             incarnations: u64::from(config.devices),
             random: Random::new(config.seed),
             group_loss: GroupLoss::Tolerated,
-            home: Home { pool: PoolId(1), ..Home::default() },
+            target_pool: TargetPool { pool: PoolId(1), ..TargetPool::default() },
             test: Test::default(),
             bucket: bucket::Bucket::default(),
         };
@@ -420,8 +420,10 @@ impl MemoryStore {
     }
 
     /// New segments go to another pool from now on. Pools with a larger number say that data takes less space there.
-    pub fn set_home(&self, pool: PoolId) {
-        self.change(|state| state.home = Home { pool, change: state.home.change + 1, index_pool: None });
+    pub fn set_target_pool(&self, pool: PoolId) {
+        self.change(|state| {
+            state.target_pool = TargetPool { pool, change: state.target_pool.change + 1, index_pool: None }
+        });
     }
 
     /// Forgets the faults that have not happened.

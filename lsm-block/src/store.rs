@@ -269,7 +269,7 @@ pub struct Holes(pub Vec<ShardIndex>);
 
 /// Where a volume's new segments go.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Home {
+pub struct TargetPool {
     /// The pool.
     pub pool: PoolId,
     /// Since when, in an order: the version of the map.
@@ -333,7 +333,7 @@ impl Revisions {
 /// classes, stand-ins or a witness.
 pub trait SegmentStore: Send + Sync + 'static {
     /// The pool of new segments. It may change at any time; [`SegmentStore::changes`] tells.
-    fn home(&self) -> Home;
+    fn target_pool(&self) -> TargetPool;
 
     /// Data shards k of the scheme of a group's pool: a row is k units of 64 KiB; 1 for replicas.
     fn data_shards(&self, pg: PgId) -> usize;
@@ -355,7 +355,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// `TooFew`.
     fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError>;
 
-    /// In how many failure domains of the home pool these devices are.
+    /// In how many failure domains of the target pool these devices are.
     fn domains(&self, devices: &[DeviceId]) -> usize;
 
     /// Device bytes of a byte of sealed data in a pool.
@@ -364,15 +364,15 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// How many members a set has when all is well: f+1, or fewer when the pool has fewer domains.
     fn set_size(&self) -> usize;
 
-    /// A placement group of the home pool for a new segment.
+    /// A placement group of the target pool for a new segment.
     fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId;
 
-    /// The same for a segment of the index. It is in [`Home::pool`] or [`Home::index_pool`].
+    /// The same for a segment of the index. It is in [`TargetPool::pool`] or [`TargetPool::index_pool`].
     fn choose_index_pg(&self, volume: VolumeId, number: u64) -> PgId {
         self.choose_pg(volume, number)
     }
 
-    /// Chooses at most `count_max` segments of the home pool, given their groups and sizes, as of the last [`Self::pool_space`].
+    /// Chooses at most `count_max` segments of the target pool, given their groups and sizes, as of the last [`Self::pool_space`].
     fn plan_move(&self, _segments: &[(PgId, u64)], _count_max: usize) -> Option<Move> {
         None
     }
@@ -576,7 +576,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Opens a segment for writing by rows (P9).
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>>;
 
-    /// Counts up whenever a node or device comes or goes, or the home changes; owners look at their sets and holes then.
+    /// Counts up whenever a node or device comes or goes, or the target pool changes; owners look at their sets and holes then.
     fn changes(&self) -> tokio::sync::watch::Receiver<u64>;
 }
 

@@ -1,4 +1,4 @@
-//! What becomes of the data of devices that are away (docs/design/disks.md#marking-out), and what of it people have paused.
+//! What becomes of the data of devices that are offline (docs/design/disks.md#marking-out), and what of it people have paused.
 
 use crate::command::Outcome;
 use crate::error::MetaError;
@@ -16,7 +16,7 @@ use xsan_types::{DeviceId, Epoch, NodeId, PoolId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Job {
-    /// Data that moves between devices, or is rebuilt because some are away for long.
+    /// Data that moves between devices, or is rebuilt because some are offline for long.
     Moves,
     /// Shards that are read again.
     Scrub,
@@ -44,7 +44,7 @@ impl MetaState {
         Outcome::Done
     }
 
-    /// How long devices may be away before a pool's data on them is rebuilt elsewhere; `None`: as long as nobody says so.
+    /// How long devices may be offline before a pool's data on them is rebuilt elsewhere; `None`: as long as nobody says so.
     pub fn rebuild_after(&self, pool: PoolId) -> Option<Duration> {
         self.option(Target::Pool(pool), REBUILD_AFTER).filter(|seconds| *seconds > 0).map(Duration::from_secs)
     }
@@ -54,7 +54,7 @@ impl MetaState {
         self.flag(Target::Pool(pool), REBUILD_PRIORITY)
     }
 
-    /// How long a node in maintenance may be away; `None`: it is in none.
+    /// How long a node in maintenance may be offline; `None`: it is in none.
     pub fn maintenance(&self, node: NodeId) -> Option<Duration> {
         self.maintenance.get(&node).map(|seconds| Duration::from_secs((*seconds).into()))
     }
@@ -68,7 +68,7 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    pub(crate) fn set_aside(&mut self, devices: &BTreeSet<DeviceId>, epoch: Epoch) -> Result<Outcome, MetaError> {
+    pub(crate) fn auto_out(&mut self, devices: &BTreeSet<DeviceId>, epoch: Epoch) -> Result<Outcome, MetaError> {
         if let Some(unknown) = devices.iter().find(|device| !self.devices.contains_key(device)) {
             return Err(MetaError::NoDevice(*unknown));
         }
@@ -80,7 +80,7 @@ impl MetaState {
             let record = self.devices.get_mut(id).filter(|record| record.state == DeviceState::In);
             if let Some(record) = record {
                 record.state = DeviceState::Out;
-                self.set_aside.insert(*id);
+                self.auto_out.insert(*id);
                 self.remember_positions(*id);
             }
         }
@@ -88,17 +88,17 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    /// Whether a device was set aside, and no move of this pool has been planned with it since.
+    /// Whether a device was marked out automatically, and no move of this pool has been planned with it since.
     pub fn has_former_positions(&self, pool: PoolId, device: DeviceId) -> bool {
         self.former_positions.get(&pool).and_then(|former| former.get(&device)).is_some_and(|held| !held.is_empty())
     }
 
-    /// Whether the move of a pool gives a device that was set aside its share back.
+    /// Whether the move of a pool gives a device that was marked out automatically its share back.
     pub fn has_return(&self, pool: PoolId) -> bool {
         let next = self.pools.get(&pool).and_then(|pool| pool.next.as_ref());
         // A move that has turned back may leave some of its positions to the next one.
         let gets_share = |(device, left): (&DeviceId, &BTreeSet<_>)| {
-            left.is_empty() || !self.set_aside.contains(device) && next.is_some_and(|next| next.holds(*device))
+            left.is_empty() || !self.auto_out.contains(device) && next.is_some_and(|next| next.holds(*device))
         };
         self.former_positions.get(&pool).is_some_and(|former| former.iter().any(gets_share))
     }
@@ -121,7 +121,7 @@ impl MetaState {
         all.retain(|pool, former| {
             let moves = self.pools.get(pool).is_some_and(|pool| pool.next.is_some());
             former.retain(|device, held| {
-                (is_in(device) || self.set_aside.contains(device))
+                (is_in(device) || self.auto_out.contains(device))
                     && self.is_eligible(*pool, *device)
                     && (moves || !held.is_empty())
             });
@@ -133,7 +133,7 @@ impl MetaState {
     /// Another host has the devices of a node that is gone: they take data again.
     pub(crate) fn mark_in_again(&mut self, node: NodeId) {
         for device in self.devices.values_mut().filter(|device| device.node == node) {
-            if self.set_aside.remove(&device.id) {
+            if self.auto_out.remove(&device.id) {
                 device.state = DeviceState::In;
             }
         }

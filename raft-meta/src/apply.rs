@@ -64,9 +64,9 @@ impl MetaState {
             Command::RaiseVersion { .. } => Ok(Outcome::Done),
             Command::SetTier { pool, tier } => self.set_tier(*pool, tier.as_ref()),
             Command::Policy(command) => self.change_policies(command),
-            Command::Home(command) => self.change_pool(command),
+            Command::Pool(command) => self.change_pool(command),
             Command::Rebalance(command) => self.rebalance(command),
-            Command::SetAside { devices, epoch } => self.set_aside(devices, *epoch),
+            Command::AutoOut { devices, epoch } => self.auto_out(devices, *epoch),
             Command::SetMaintenance { node, seconds } => self.set_maintenance(*node, *seconds),
             Command::PauseJob { job, paused } => Ok(self.pause(*job, *paused)),
             Command::ChangeRegister { volume, generation, version, token, change } => {
@@ -188,7 +188,7 @@ impl MetaState {
             }
             self.devices.retain(|_, device| device.node != id);
             self.lost_devices.retain(|device| self.devices.contains_key(device));
-            self.set_aside.retain(|device| self.devices.contains_key(device));
+            self.auto_out.retain(|device| self.devices.contains_key(device));
             self.prune_former_positions();
             self.maintenance.remove(&id);
             self.hosts.nodes.remove(&id);
@@ -209,7 +209,7 @@ impl MetaState {
 
     /// A node that is up and whose devices are all out is draining; else it is not. Those that were only away come in again.
     pub(crate) fn settle_draining(&mut self, id: NodeId) {
-        let leaves = |device: &DeviceRecord| device.state == DeviceState::Out && !self.set_aside.contains(&device.id);
+        let leaves = |device: &DeviceRecord| device.state == DeviceState::Out && !self.auto_out.contains(&device.id);
         let is_out = self.devices_of(id).next().is_some() && self.devices_of(id).all(leaves);
         match self.nodes.get_mut(&id) {
             Some(node) if node.state == NodeState::Up && is_out => node.state = NodeState::Draining,
@@ -240,7 +240,7 @@ impl MetaState {
         let node = self.devices.get(&id).ok_or(MetaError::NoDevice(id))?.node;
         self.devices.remove(&id);
         self.lost_devices.remove(&id);
-        self.set_aside.remove(&id);
+        self.auto_out.remove(&id);
         self.prune_former_positions();
         self.prune_classes();
         self.removed_devices.insert(id);
@@ -268,8 +268,8 @@ impl MetaState {
             return Err(MetaError::DeviceLost(id));
         }
         // Whoever says so himself means it for good.
-        let was_aside = self.set_aside.remove(&id);
-        if device.state != state || was_aside {
+        let was_auto_out = self.auto_out.remove(&id);
+        if device.state != state || was_auto_out {
             device.state = state;
             let node = device.node;
             self.prune_former_positions();

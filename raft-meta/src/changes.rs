@@ -40,7 +40,7 @@ impl MetaState {
         }
         let is_of_volume = |(target, _): &(Target, _)| matches!(target, Target::Volume(_));
         same!(epoch, version, nodes, devices, pools, hosts.nodes, hosts.authority, emptied, removed_devices)
-            && same!(lost_devices, set_aside, maintenance, paused, redirected, tiers, reservable_iops, former_positions)
+            && same!(lost_devices, auto_out, maintenance, paused, redirected, tiers, reservable_iops, former_positions)
             && same!(policies.named, policies.of_pools, backup_schedules)
             && self.recoveries() == before.recoveries()
             && self.options.changed_keys(&before.options).into_iter().all(is_of_volume)

@@ -43,7 +43,7 @@ impl MetaState {
             let holds = *id == device.id && self.node(device.node).is_some() && device.capacity > 0;
             rule(holds, format_args!("device {id} has no node or no capacity"))?;
         }
-        for id in self.lost_devices.iter().chain(&self.set_aside) {
+        for id in self.lost_devices.iter().chain(&self.auto_out) {
             let is_out = self.devices.get(id).is_some_and(|device| device.state == DeviceState::Out);
             rule(is_out, format_args!("device {id} is marked lost or out but is still in use"))?;
         }

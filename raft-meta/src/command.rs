@@ -5,16 +5,16 @@ use crate::addresses::AddressCommand;
 use crate::attachments::AttachmentChange;
 use crate::backups::BackupCommand;
 use crate::format::{
-    ABSENCE_SINCE, ATTACHMENTS_SINCE, BACKUP_SCHEDULES_SINCE, BANDS_SINCE, GIVE_UP_SINCE, HOMES_SINCE,
-    INCOMPLETE_SINCE, LIMITS_SINCE, OPTIONS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE,
+    ABSENCE_SINCE, ATTACHMENTS_SINCE, BACKUP_SCHEDULES_SINCE, BANDS_SINCE, GIVE_UP_SINCE, INCOMPLETE_SINCE,
+    LIMITS_SINCE, OPTIONS_SINCE, POOL_CHANGES_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE,
     SNAPSHOT_VERSION_UNREPORTED, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
 };
-use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
 use crate::incomplete::IncompleteCommand;
 use crate::name::Name;
 use crate::options::{Changes, OnFull, Target};
 use crate::policies::PolicyCommand;
+use crate::pool_changes::PoolCommand;
 use crate::safeguards::SafeguardCommand;
 use crate::snapshots::SnapshotCommand;
 use crate::state::{AckPolicy, MetaState, NodeState};
@@ -270,18 +270,18 @@ pub enum Command {
         /// 0: not before somebody says so.
         seconds: u32,
     },
-    /// Devices are away for too long: they are out until they come back.
-    SetAside {
+    /// Devices are offline for too long: they are out until they come back.
+    AutoOut {
         /// Those of them that are in.
         devices: BTreeSet<DeviceId>,
         /// The map under which that was decided: refused under another one.
         epoch: Epoch,
     },
-    /// A node will be away for a while: nobody else is to rebuild what it holds. Ends when it is up after it was down.
+    /// A node will be offline for a while: nobody else is to rebuild what it holds. Ends when it is up after it was down.
     SetMaintenance {
         /// Which.
         node: NodeId,
-        /// How long it may be away; 0: it is over.
+        /// How long it may be offline; 0: it is over.
         seconds: u32,
     },
     /// Pauses work of the cluster, or lets it go on.
@@ -311,10 +311,10 @@ pub enum Command {
     /// What volumes are held to (docs/design/scheduling.md#policies-and-rate-limits).
     Policy(PolicyCommand),
     /// Volumes that change their pool (docs/design/index.md#changing-pools).
-    Home(HomeCommand),
+    Pool(PoolCommand),
     /// Volumes may write bands (docs/design/writes.md#rows-and-bands). It changes nothing but the version of the state.
     AllowBands,
-    /// From now on the positions of devices that are set aside are remembered (docs/design/disks.md#returning-disks).
+    /// From now on the positions of devices that are marked out automatically are remembered (docs/design/disks.md#returning-disks).
     /// It changes nothing but the version.
     RememberPositions,
     /// Positions that are on their way from devices which have returned go back to these (docs/design/placement.md#older-feature-versions).
@@ -390,7 +390,7 @@ impl Command {
             Self::SetOnFull { .. } | Self::SetQuota { .. } => LIMITS_SINCE,
             Self::PauseJob { job: Job::Fetch, .. } => crate::format::HISTORY_SINCE,
             Self::SetRebuildAfter { .. }
-            | Self::SetAside { .. }
+            | Self::AutoOut { .. }
             | Self::SetMaintenance { .. }
             | Self::PauseJob { .. } => ABSENCE_SINCE,
             Self::RedirectMove { .. } => REDIRECT_SINCE,
@@ -407,7 +407,7 @@ impl Command {
             | Self::Snapshot(_) => SNAPSHOTS_SINCE,
             Self::Trash(_) | Self::SetTier { .. } => TRASH_SINCE,
             Self::Policy(command) => command.version(),
-            Self::Home(_) => HOMES_SINCE,
+            Self::Pool(_) => POOL_CHANGES_SINCE,
             Self::AllowBands => BANDS_SINCE,
             Self::RememberPositions => RETURNS_SINCE,
             Self::TurnBack { .. } | Self::Divert { .. } => TURN_BACK_SINCE,

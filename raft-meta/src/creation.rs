@@ -5,11 +5,11 @@ use crate::classes::{ClassCommand, Classes};
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::CREATION_SINCE;
-use crate::homes::HomeCommand;
 use crate::incomplete::{Incomplete, IncompleteCommand};
 use crate::name::Name;
 use crate::options::{Changes, Target};
 use crate::policies::{PolicyCommand, Terms};
+use crate::pool_changes::PoolCommand;
 use crate::snapshots::SnapshotCommand;
 use crate::state::{AckPolicy, MetaState};
 use serde::{Deserialize, Serialize};
@@ -145,7 +145,7 @@ impl Creation {
         }
         if let (NewObject::Clone { pool, policy, .. }, &Outcome::Volume(volume)) = (&self.object, created) {
             steps.extend(policy.is_some().then(|| PolicyCommand::OfVolume { volume, policy: policy.clone() }.into()));
-            steps.extend(pool.map(|pool| HomeCommand::Change { volume, pool }.into()));
+            steps.extend(pool.map(|pool| PoolCommand::Change { volume, pool }.into()));
         }
         steps
     }

@@ -6,9 +6,9 @@
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::RECORDS_SINCE;
-use crate::homes::HomeCommand;
 use crate::options::{Changes, ENCRYPT, POLICY_ENCRYPT, POOL_ENCRYPT, Target};
 use crate::policies::PolicyCommand;
+use crate::pool_changes::PoolCommand;
 use crate::records::{Record, Table};
 use crate::state::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
@@ -89,7 +89,7 @@ impl MetaState {
         }
         let affected: Vec<&Volume> = match (command, outcome) {
             (_, Outcome::Volume(volume))
-            | (Command::Home(HomeCommand::Change { volume, .. }), _)
+            | (Command::Pool(PoolCommand::Change { volume, .. }), _)
             | (Command::Policy(PolicyCommand::OfVolume { volume, .. }), _) => {
                 self.volume(*volume).into_iter().collect()
             }

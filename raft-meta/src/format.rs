@@ -25,7 +25,7 @@ pub const SNAPSHOT_VERSION_UNREPORTED: u16 = 4;
 pub const SHARED_SINCE: u16 = 5;
 /// The version that brought full pools whose guests wait, and quotas.
 pub const LIMITS_SINCE: u16 = 6;
-/// The version that brought devices that are set aside.
+/// The version that brought devices that are marked out automatically.
 pub const ABSENCE_SINCE: u16 = 7;
 /// The version that brought moves that are redirected.
 pub const REDIRECT_SINCE: u16 = 8;
@@ -36,14 +36,14 @@ pub const TRASH_SINCE: u16 = 10;
 /// The version that brought policies.
 pub const POLICIES_SINCE: u16 = 11;
 /// The version that brought volumes that change their pool.
-pub const HOMES_SINCE: u16 = 12;
+pub const POOL_CHANGES_SINCE: u16 = 12;
 /// The version that brought reservations.
 pub const RESERVATIONS_SINCE: u16 = 13;
 /// The version that brought compression. Hosts that know it read compressed segments.
 pub const COMPRESSION_SINCE: u16 = 14;
 /// The version that brought bands. Hosts that know it read records and footers of version 2.
 pub const BANDS_SINCE: u16 = 15;
-/// The version that brought former positions of devices that are set aside.
+/// The version that brought former positions of devices that are marked out automatically.
 pub const RETURNS_SINCE: u16 = 16;
 /// The version that brought moves that turn back, or are diverted.
 pub const TURN_BACK_SINCE: u16 = 17;

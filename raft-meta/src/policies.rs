@@ -3,9 +3,9 @@
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::{POLICIES_SINCE, RESERVATIONS_SINCE};
-use crate::homes::HomeCommand;
 use crate::name::Name;
 use crate::options::{TERMS, Target, put};
+use crate::pool_changes::PoolCommand;
 use crate::sharing::SharedMap;
 use crate::state::{AckPolicy, MetaState};
 use serde::{Deserialize, Serialize};
@@ -159,7 +159,7 @@ impl MetaState {
         for volume in self.volume_names.values().filter_map(|id| self.volume(*id)) {
             let Some((_, terms)) = self.policy_of(volume.id) else { continue };
             if let Some(pool) = self.pool_of_policy(volume.id).filter(|pool| *pool != volume.pool) {
-                steps.push(HomeCommand::Change { volume: volume.id, pool }.into());
+                steps.push(PoolCommand::Change { volume: volume.id, pool }.into());
             }
             let ack =
                 terms.get(&Term::Ack).map(|&ack| if ack == 0 { AckPolicy::Replicated } else { AckPolicy::Persisted });

@@ -2,10 +2,10 @@
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::homes::HomeCommand;
 use crate::incomplete::IncompleteCommand;
 use crate::options::Scope;
 use crate::policies::{PolicyCommand, Term};
+use crate::pool_changes::PoolCommand;
 use crate::snapshots::SnapshotCommand;
 use crate::state::MetaState;
 use xsan_types::VolumeId;
@@ -31,7 +31,7 @@ impl MetaState {
             Command::CreateVolume { .. }
             | Command::Incomplete(IncompleteCommand::Create { .. })
             | Command::Snapshot(SnapshotCommand::Clone { .. })
-            | Command::Home(HomeCommand::Change { .. }) => {
+            | Command::Pool(PoolCommand::Change { .. }) => {
                 self.policies.named.values().any(|terms| terms.contains_key(&Term::MinIops))
             }
             _ => false,

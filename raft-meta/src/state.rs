@@ -5,12 +5,12 @@ use crate::addresses::AddressRecord;
 use crate::attachments::{Attachment, ClientId};
 use crate::backups::BackupSchedule;
 use crate::format::SNAPSHOT_VERSION_UNREPORTED;
-use crate::homes::Leaving;
 use crate::hosts::Hosts;
 use crate::incomplete::Incomplete;
 use crate::name::Name;
 use crate::options::{SHARED, Tag, Target};
 use crate::policies::Policies;
+use crate::pool_changes::Leaving;
 use crate::records::RecordKey;
 use crate::register::VolumeRegister;
 use crate::safeguards::Safeguards;
@@ -201,7 +201,7 @@ pub struct MetaState {
     pub hosts: Hosts,
     /// Of pools that move: devices that hold nothing any more which is not at its new place (docs/design/placement.md#moves).
     pub emptied: Shared<BTreeMap<PoolId, BTreeSet<DeviceId>>>,
-    /// Devices that were removed: a node that was away then must not bring them back.
+    /// Devices that were removed: a node that was offline then must not bring them back.
     pub removed_devices: Shared<BTreeSet<DeviceId>>,
     /// Of volumes that have one (docs/design/hosts.md#service-addresses).
     pub addresses: SharedMap<VolumeId, AddressRecord>,
@@ -216,9 +216,9 @@ pub struct MetaState {
     pub quotas: SharedMap<VolumeId, u64>,
     /// Derived from the option `rebuild-after`; use [`Self::rebuild_after`].
     pub(crate) rebuild_after: BTreeMap<PoolId, u32>,
-    /// Devices that are out because they were away for too long. They are taken in again when they are back.
-    pub set_aside: BTreeSet<DeviceId>,
-    /// Nodes that will be away for so many seconds at most.
+    /// Devices that are out because they were offline for too long. They are taken in again when they are back.
+    pub auto_out: BTreeSet<DeviceId>,
+    /// Nodes that will be offline for so many seconds at most.
     pub(crate) maintenance: BTreeMap<NodeId, u32>,
     /// Work that rests until somebody lets it go on.
     pub(crate) paused: BTreeSet<Job>,
@@ -242,7 +242,7 @@ pub struct MetaState {
     pub leaving: SharedMap<VolumeId, Leaving>,
     /// Reads and writes a second that may be reserved, for all volumes together.
     pub reservable_iops: u64,
-    /// What devices held when they were set aside. One that returns stays listed, without positions, while its share moves back.
+    /// What devices held when they were marked out automatically. One that returns stays listed, without positions, while its share moves back.
     pub(crate) former_positions: Shared<BTreeMap<PoolId, FormerPositions>>,
     /// What version 18 adds.
     pub safeguards: Safeguards,

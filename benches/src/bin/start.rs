@@ -17,7 +17,7 @@ use xsan_node::allocator::{Allocator, Usage};
 use xsan_node::format::{Extent, ShardEntry, UNIT};
 use xsan_node::{DeviceHandle, DeviceIdentity, FjallIndex, LogPosition, Node, NodeConfig, ShardIndex};
 use xsan_types::{ClusterId, DeviceId, Epoch, Generation, NodeId, PgId, SegmentName, ShardId, VolumeId};
-use xsan_wire::node::{NodeApi, PutShard, Room};
+use xsan_wire::node::{NodeApi, PutShard, SpaceClass};
 
 /// A shard of 4 MiB with its header.
 const SHARD_BYTES: u64 = (4 << 20) + UNIT;
@@ -101,7 +101,7 @@ async fn fill(env: &Env, driver: &IoDriver, dir: &Path, number: u64, shards: u64
 /// Writes a small shard.
 async fn put(node: &Node, device: DeviceId, number: u64) {
     let (shard, data) = (shard(u64::MAX - number), vec![Buf::copied(&[7; 4096])]);
-    let put = PutShard { device, shard, epoch: Epoch(1), hash: [0; 32], data, room: Room::Free };
+    let put = PutShard { device, shard, epoch: Epoch(1), hash: [0; 32], data, room: SpaceClass::Free };
     node.put_shard(put).await.expect("a write");
 }
 

@@ -16,7 +16,7 @@ use xsan_benches::cpu_seconds;
 use xsan_env::workers::{self, Work};
 use xsan_env::{Buf, BufMut, BufPool, Disk, Env, Geometry, IoFuture};
 use xsan_node::{DeviceHandle, DeviceIdentity, MemoryIndex, Node, NodeConfig};
-use xsan_pool::{DeviceView, HomeStore, Pool, PoolConfig, PoolView, Pools};
+use xsan_pool::{DeviceView, Pool, PoolConfig, PoolView, Pools, VolumeStore};
 use xsan_types::{BLOCK_BYTES, ClusterId, DeviceId, Epoch, NodeId, PoolId, VolumeId};
 
 const NODES: u32 = 6;
@@ -142,7 +142,7 @@ async fn main() {
     let buffers = BufPool::for_workers(&env, 96 << 20, 64 << 20);
     let registers = Arc::new(MemoryRegisters::new());
     let pool = pool(&env, &buffers).await;
-    let store = || Arc::new(HomeStore::new(Pools::default(), Arc::clone(&pool), Epoch(1)));
+    let store = || Arc::new(VolumeStore::new(Pools::default(), Arc::clone(&pool), Epoch(1)));
     let shared = VolumeConfig {
         id: VolumeId(0),
         env: env.clone(),

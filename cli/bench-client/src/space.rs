@@ -4,7 +4,7 @@
 
 use crate::workload::{MIB, Shape};
 use crate::{Error, error};
-use xsan_api::PoolRoom;
+use xsan_api::PoolUsage;
 use xsan_types::ErrorKind::{NoSpace, Unavailable};
 use xsan_types::format_bytes;
 
@@ -24,12 +24,12 @@ pub(crate) struct Grant {
 }
 
 /// The free space above the share that stays free; `None`: unknown.
-fn spare_bytes(space: &PoolRoom) -> Option<u64> {
+fn spare_bytes(space: &PoolUsage) -> Option<u64> {
     Some(space.free_bytes?.saturating_sub(space.usable_bytes? / 100 * KEPT_FREE_PERCENT))
 }
 
 /// Grants half of the spare space, and at least enough to write all data twice.
-pub(crate) fn grant(pool: &str, space: &PoolRoom, workload: &str, shape: Shape) -> Result<Grant, Error> {
+pub(crate) fn grant(pool: &str, space: &PoolUsage, workload: &str, shape: Shape) -> Result<Grant, Error> {
     let Some((free_bytes, spare)) = space.free_bytes.zip(spare_bytes(space)) else {
         let text = format!("the free space of pool {pool} is unknown, because one of its devices does not respond");
         return Err(error(Unavailable, text, "check `xsan health`, then try again"));
@@ -49,7 +49,7 @@ pub(crate) fn grant(pool: &str, space: &PoolRoom, workload: &str, shape: Shape) 
 }
 
 /// Fails once the pool has no spare space, which other writers can cause at any time.
-pub(crate) fn check_spare(pool: &str, space: &PoolRoom) -> Result<(), Error> {
+pub(crate) fn check_spare(pool: &str, space: &PoolUsage) -> Result<(), Error> {
     if spare_bytes(space) == Some(0) {
         let text = format!("the benchmark was stopped, because less than {KEPT_FREE_PERCENT} % of pool {pool} is free");
         return Err(error(NoSpace, text, "check the free space with `xsan pool list`"));
@@ -63,10 +63,10 @@ mod tests {
 
     #[test]
     fn a_fifth_of_the_pool_stays_free() {
-        let pool = |free: Option<u64>| PoolRoom {
+        let pool = |free: Option<u64>| PoolUsage {
             usable_bytes: Some(10_000 * MIB),
             free_bytes: free.map(|free| free * MIB),
-            ..PoolRoom::default()
+            ..PoolUsage::default()
         };
         let shape = Shape { volumes: 2, volume_bytes: 100 * MIB, queue_depth: 1 };
         let granted = |free| {

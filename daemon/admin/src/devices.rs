@@ -131,7 +131,7 @@ async fn remove_device(
     let facts = admin.cluster.facts().await;
     let (view, devices, RemoveDevice { lost, accept_data_loss }) = (&facts.view, BTreeSet::from([device]), request);
     let is_draining = view.devices.get(&device).is_some_and(|record| record.state == DeviceState::Out)
-        && !view.set_aside.contains(&device);
+        && !view.auto_out.contains(&device);
     let is_discarded = is_unusable(&facts, device) && !(query.copy_first && facts.has_failed(device));
     if !view.is_given_up(device) {
         if lost && !is_discarded && !accept_data_loss {

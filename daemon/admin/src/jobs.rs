@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::commit::transact_batch;
 use raft_meta::{
-    BackupAttempt, Batch, Command, HomeCommand, MetaState, Record, SnapshotCommand, Table, Transaction, Volume,
+    BackupAttempt, Batch, Command, MetaState, PoolCommand, Record, SnapshotCommand, Table, Transaction, Volume,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -101,7 +101,7 @@ impl Work {
     pub fn reversal(&self, view: &MetaState) -> Command {
         let devices = match *self {
             Self::Flatten { volume } => return Command::Snapshot(SnapshotCommand::StopFlattening { volume }),
-            Self::Move { volume, from, .. } => return HomeCommand::Change { volume, pool: from }.into(),
+            Self::Move { volume, from, .. } => return PoolCommand::Change { volume, pool: from }.into(),
             Self::Drain { node } => view.devices_of(node).map(|device| device.id).collect(),
             Self::RemoveDevice { device } => vec![device],
             Self::Backup { .. } | Self::Restore { .. } | Self::Fetch { .. } => Vec::new(),

@@ -17,7 +17,7 @@ use xsan_api::{
     AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, Labels, PointQuery,
     PromoteReplication, ReplicatedGuest, ReplicationInfo, SiteInfo, SiteInvitation, TestReplication, TestedReplication,
 };
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::reserve::limits_in_use;
 use xsan_cluster::{ClusterError, Facts};
@@ -184,7 +184,7 @@ pub(crate) fn tight_pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {
     let known = Known::new(&facts.view, facts.reports());
     let limits: BTreeMap<_, _> = limits_in_use(&facts.view).map(|(pool, limit)| (pool.id, limit.free_bytes)).collect();
     let space = |pool: &raft_meta::Pool| {
-        let room = Room::of(&facts.view, &known, pool);
+        let room = PoolCapacity::of(&facts.view, &known, pool);
         let free_bytes = room.free_bytes.min(limits.get(&pool.id).copied().unwrap_or(u64::MAX));
         (pool.id, PoolSpace { usable_bytes: room.usable_bytes, free_bytes })
     };

@@ -17,7 +17,7 @@ use xsan_api::TrashQuery;
 use xsan_api::op;
 use xsan_api::{ApiError, Caller, Done, PurgeVolume, Severity, command};
 use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
 use xsan_cluster::reserve::limits_in_use;
@@ -67,7 +67,7 @@ pub(super) async fn delete_volume(
 
 /// Of the pool of a volume in the trash.
 async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
-    let is_short = |facts: Facts, percent: fn(&Room) -> u64| {
+    let is_short = |facts: Facts, percent: fn(&PoolCapacity) -> u64| {
         let known = Known::new(&facts.view, facts.reports());
         let pool = admin.cluster.view().trashed_named(name).and_then(|volume| facts.view.pools.get(&volume.pool));
         // One that is gone already went for that reason.
@@ -75,10 +75,10 @@ async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
             let of_limits = limits_in_use(&facts.view)
                 .filter(|(other, _)| facts.view.share_devices(pool.id, other.id))
                 .map(|(_, limit)| 100_u64.saturating_sub(limit.percent(limit.free_bytes)));
-            of_limits.fold(percent(&Room::of(&facts.view, &known, pool)), u64::max) >= SHORT_PERCENT
+            of_limits.fold(percent(&PoolCapacity::of(&facts.view, &known, pool)), u64::max) >= SHORT_PERCENT
         })
     };
-    is_short(crate::status::device_facts(&*admin.cluster).await, Room::taken_percent)
+    is_short(crate::status::device_facts(&*admin.cluster).await, PoolCapacity::taken_percent)
         && is_short(admin.cluster.facts().await, |room| room.budget.least_percent())
 }
 

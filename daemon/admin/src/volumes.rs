@@ -8,7 +8,7 @@ use crate::{commit, lease};
 use axum::Json;
 use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, SPACE_RESERVATION, Tag, Target};
 use raft_meta::{
-    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, Name, NewObject, ServiceAddress, Term,
+    AckPolicy, AddressCommand, Command, Creation, MetaError, Name, NewObject, PoolCommand, ServiceAddress, Term,
 };
 use xsan_access::defaults::Content;
 use xsan_api::op;
@@ -17,7 +17,7 @@ use xsan_api::{
     Caller, ChangeVolume, CreateVolume, Done, ErrorCode, HealthCode, Role, SetAck, SetAddress, SetPool, SetQuota,
     ShareVolume, Started, VolumeDetails, VolumeSummary, command,
 };
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
 use xsan_cluster::{ClusterError, refused};
@@ -57,7 +57,7 @@ async fn volume_status(admin: Admin, caller: Caller, Path(name): Path<String>) -
     let found = details(&facts);
     // Whether the pool is full depends on how much of the other volumes is garbage.
     let pool = facts.view.volume_named(&name).and_then(|volume| facts.view.pools.get(&volume.pool));
-    let room = pool.map(|pool| Room::of(&facts.view, &Known::new(&facts.view, facts.reports()), pool));
+    let room = pool.map(|pool| PoolCapacity::of(&facts.view, &Known::new(&facts.view, facts.reports()), pool));
     let seems_full = room.is_some_and(|room| room.taken_percent() >= MAY_BE_FULL_PERCENT)
         || found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == HealthCode::POOL_FULL);
     let mut found = if seems_full { details(&admin.cluster.facts().await) } else { found };
@@ -208,7 +208,7 @@ async fn set_pool(
         crate::redundancy::check_move(&view, volume, pool, &retry)?;
     }
     let work = jobs::Work::Move { volume: volume.id, from: volume.pool, to: pool };
-    let command = HomeCommand::Change { volume: volume.id, pool }.into();
+    let command = PoolCommand::Change { volume: volume.id, pool }.into();
     Ok(Json(jobs::track(&*admin.cluster, &caller, work, &name, vec![command]).await?))
 }
 

@@ -7,7 +7,7 @@ use crate::usage::{Usage, without_overhead};
 use raft_meta::{MetaState, Pool, UnprotectedWrites};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::DeviceId;
-use xsan_wire::node::room_bytes;
+use xsan_wire::node::available_bytes;
 
 /// A pool is nearly full from this percentage. One with 80 % live data stays below it, with its index and the garbage that is
 /// never cleaned.
@@ -17,7 +17,7 @@ const HEADROOM_DIVISOR: u64 = 24;
 
 /// The space of one pool. Unless they are raw, the figures are guest bytes, without redundancy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct PoolCapacity {
     /// The raw capacity of its devices.
     pub raw_bytes: u64,
     /// The part of that which guest data never fills: the device reserves (docs/design/space.md#the-device-reserve), the pool's headroom, and the
@@ -40,7 +40,7 @@ pub struct Room {
     pub are_devices_full: bool,
 }
 
-impl Room {
+impl PoolCapacity {
     /// Computes it from the reports.
     pub fn of(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Self {
         let mut devices = BTreeMap::new();
@@ -54,9 +54,9 @@ impl Room {
             });
         }
         let raw_bytes = devices.values().map(|(capacity, _)| capacity).sum();
-        let fillable: u64 = devices.values().map(|(capacity, _)| room_bytes(*capacity, 0)).sum();
+        let fillable: u64 = devices.values().map(|(capacity, _)| available_bytes(*capacity, 0)).sum();
         let fits = |is_empty: bool| {
-            let room = |(capacity, used): &(u64, u64)| room_bytes(*capacity, if is_empty { 0 } else { *used });
+            let room = |(capacity, used): &(u64, u64)| available_bytes(*capacity, if is_empty { 0 } else { *used });
             fitting_bytes(pool, &devices.iter().map(|(device, fill)| (*device, room(fill))).collect())
         };
         let (total, left, usage) = (fits(true), fits(false), Usage::of(view, known));
@@ -67,7 +67,7 @@ impl Room {
         let ((least, most), unfilled) = (usage.needed_bounds(pool), usage.unfilled_bytes(pool));
         let garbage = usage.stored_bytes(pool).saturating_add(unfilled).saturating_sub(most);
         // Devices can be filled into their reserve, which cleaning must restore before new data fits.
-        let overdrawn = devices.values().map(|(capacity, used)| used.saturating_sub(room_bytes(*capacity, 0)));
+        let overdrawn = devices.values().map(|(capacity, used)| used.saturating_sub(available_bytes(*capacity, 0)));
         let overdrawn = overdrawn.sum::<u64>() / pool.scheme.width() as u64 * pool.scheme.k() as u64;
         let taken = (total.saturating_sub(left) + overdrawn).saturating_add(unfilled);
         let unexplained = taken.saturating_sub(garbage).saturating_sub(most);
@@ -128,7 +128,7 @@ impl Room {
 pub fn online_bytes(view: &MetaState, known: &Known<'_>, pool: &Pool, offline: &BTreeSet<DeviceId>) -> u64 {
     let capacity = |id| known.device(id).map(|it| it.capacity).or_else(|| Some(view.devices.get(&id)?.capacity));
     let devices = pool.places().positions.iter().flatten().flatten().filter(|id| !view.is_given_up(**id));
-    let mut room = BTreeMap::from_iter(devices.map(|id| (*id, room_bytes(capacity(*id).unwrap_or(0), 0))));
+    let mut room = BTreeMap::from_iter(devices.map(|id| (*id, available_bytes(capacity(*id).unwrap_or(0), 0))));
     let unlimited = room.values().sum();
     room.iter_mut().filter(|(id, _)| offline.contains(id)).for_each(|(_, room)| *room = unlimited);
     fitting_bytes(pool, &room)
@@ -236,8 +236,8 @@ mod tests {
         NodeReport { devices: vec![device], ..NodeReport::default() }
     }
 
-    fn room(state: &MetaState, reports: &[NodeReport]) -> Room {
-        Room::of(state, &Known::new(state, reports), state.pools.values().next().expect("a pool"))
+    fn room(state: &MetaState, reports: &[NodeReport]) -> PoolCapacity {
+        PoolCapacity::of(state, &Known::new(state, reports), state.pools.values().next().expect("a pool"))
     }
 
     #[track_caller]

@@ -1,7 +1,7 @@
 //! How quickly pools fill. The leader keeps a week of samples in memory. A new leader starts without them, and reports the
 //! period that it has measured.
 
-use crate::capacity::Room;
+use crate::capacity::PoolCapacity;
 use crate::redundancy::Known;
 use crate::report::Growth;
 use raft_meta::MetaState;
@@ -26,7 +26,7 @@ impl Growths {
     pub fn look(&self, now: Moment, view: &MetaState, known: &Known<'_>) {
         self.0.lock().retain(|pool, _| view.pools.contains_key(pool));
         for pool in view.pools.values() {
-            let room = Room::of(view, known, pool);
+            let room = PoolCapacity::of(view, known, pool);
             if room.all_answer && room.volumes.is_some() {
                 self.note(now, pool.id, room.taken_bytes());
             }

@@ -69,7 +69,7 @@ impl Maps {
         if view.epoch < tracker.revisions.epoch {
             return None;
         }
-        let is_short = |device| statuses.get(device).is_some_and(|status| status.need() > 0.0 || !status.has_room());
+        let is_short = |device| statuses.get(device).is_some_and(|status| status.need() > 0.0 || !status.has_space());
         let has_free_space = self.nodes_announce() && !view.devices.keys().any(is_short);
         tracker.update(view, self.peers.own(), has_free_space, |device, node| Observation {
             is_online: self.is_online(node, device, &absent),
@@ -93,7 +93,7 @@ impl Maps {
                 up: self.is_online(node, device.id, &absent),
                 leaving: device.state == DeviceState::Out,
                 free: status.map_or(0, DeviceStatus::free),
-                is_full: status.is_some_and(|status| !status.has_room()),
+                is_full: status.is_some_and(|status| !status.has_space()),
                 is_local: self.peers.own() == Some(node.id),
                 helper: self.peers.helper_at(node.id),
             };

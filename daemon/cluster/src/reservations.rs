@@ -2,7 +2,7 @@
 //!
 //! All figures are a pool's guest bytes, without redundancy, unless they are called raw.
 
-use crate::capacity::Room;
+use crate::capacity::PoolCapacity;
 use crate::redundancy::Known;
 use crate::reserve::{Limit, Usage};
 use raft_meta::{MetaState, Name, Pool, Volume};
@@ -60,7 +60,7 @@ impl Reservations {
         self.raw_bytes(view, |other| class.is_none() || view.classes_of(other).data == class)
     }
 
-    fn demand(&self, view: &MetaState, pool: &Pool, room: &Room, usage: &Usage) -> Demand {
+    fn demand(&self, view: &MetaState, pool: &Pool, room: &PoolCapacity, usage: &Usage) -> Demand {
         // Unlike the usage, this sum does not depend on the reports of hosts.
         let reserved = self.raw_bytes_within(view, pool.id) * pool.scheme.k() as u128 / pool.scheme.width() as u128;
         Demand {
@@ -73,7 +73,14 @@ impl Reservations {
     }
 
     /// The space that a pool lacks to keep the reservations that its volumes have not filled yet.
-    pub fn shortfall_bytes(&self, view: &MetaState, known: &Known<'_>, pool: &Pool, room: &Room, usage: &Usage) -> u64 {
+    pub fn shortfall_bytes(
+        &self,
+        view: &MetaState,
+        known: &Known<'_>,
+        pool: &Pool,
+        room: &PoolCapacity,
+        usage: &Usage,
+    ) -> u64 {
         let Demand { needed_bytes, limit_bytes, .. } = self.demand(view, pool, room, usage);
         let excess = needed_bytes.saturating_sub(limit_bytes);
         let is_unfilled = |volume: &Volume| {
@@ -118,7 +125,8 @@ impl Increase {
     pub fn check(&self, known: &Known<'_>) -> Result<(), Demand> {
         let (view, usage) = (&self.after, Usage::of(&self.after, known));
         let pools = self.pools.iter().filter_map(|id| view.pools.get(id));
-        let mut demands = pools.map(|pool| self.reservations.demand(view, pool, &Room::of(view, known, pool), &usage));
+        let mut demands =
+            pools.map(|pool| self.reservations.demand(view, pool, &PoolCapacity::of(view, known, pool), &usage));
         demands.find(|demand| demand.needed_bytes > demand.limit_bytes).map_or(Ok(()), Err)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! All figures are a pool's guest bytes, without redundancy, unless they are called raw.
 
-use crate::capacity::{NEARFULL_PERCENT, Room};
+use crate::capacity::{NEARFULL_PERCENT, PoolCapacity};
 use crate::maps::domain;
 use crate::redundancy::Known;
 pub use crate::usage::Usage;
@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_placement::FailureDomain;
 use xsan_types::{DeviceId, PoolId};
-use xsan_wire::node::room_bytes;
+use xsan_wire::node::available_bytes;
 
 /// A rebuild or a drain may plan to fill this share of a device. Some space is always needed for open segments.
 const FILL_PERCENT: u64 = 95;
@@ -26,7 +26,7 @@ const DRIFT_DIVISOR: u64 = 16;
 
 /// Up to how many bytes a rebuild or a drain may plan to fill a device.
 pub fn fill_limit(capacity: u64) -> u64 {
-    room_bytes(capacity, 0) / 100 * FILL_PERCENT
+    available_bytes(capacity, 0) / 100 * FILL_PERCENT
 }
 
 /// Whether a pool has the option `rebuild-reserve`.
@@ -174,7 +174,7 @@ impl Limit {
             (Self::of(view, pool.id), RebuildSpace::of(view, known, pool), usage.needed_bytes(pool));
         let mut disks = view.devices.values().filter(|record| view.is_in_for(pool.id, record.id));
         let is_settled = usage.is_complete
-            && view.set_aside.is_empty()
+            && view.auto_out.is_empty()
             && pool.next.is_none()
             && disks.all(|record| known.is_present(record.id));
         // A loss uses the reserve up. The limit falls only after the outage, and only if that leaves guests enough space.
@@ -188,7 +188,7 @@ impl Limit {
         let is_close = |old: &u64| old.abs_diff(free_bytes) <= old / DRIFT_DIVISOR;
         let free_bytes = old.map(|old| old.free_bytes).filter(is_close).unwrap_or(free_bytes);
         let (capacity_bytes, usable) =
-            (limit_bytes / USABLE_PERCENT * 100, Room::of(view, known, pool).with_headroom());
+            (limit_bytes / USABLE_PERCENT * 100, PoolCapacity::of(view, known, pool).with_headroom());
         // The share of the disks that remains after the loss. The cleaner keeps about as much of it free as a rebuild does.
         let share = capacity_bytes.saturating_mul(100 * 100 / FILL_PERCENT).saturating_add(usable / 2) / usable.max(1);
         // Cleaning cannot restore a reserve that needed data has filled. Only the lower bound proves that: without pressure, nothing

@@ -11,7 +11,8 @@ pub enum WaitCause {
     /// Its pool is full, and is being searched for garbage.
     Reclaiming,
     /// Rows that are not sealed yet cannot be read back.
-    Stranded,
+    #[serde(rename = "stranded")]
+    UnreadableRows,
     /// A read reaches too few shards.
     TooFewShards,
     /// A cause of a newer release.

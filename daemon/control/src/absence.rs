@@ -1,6 +1,6 @@
 //! Offline devices: how long they have been offline, and when they are marked out and in again (docs/design/disks.md#marking-out).
 
-use crate::headroom::{check_room_for_rebuild, marked_out, misfit};
+use crate::headroom::{check_space_for_rebuild, marked_out, misfit};
 use raft_meta::{Command, Job, MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +31,8 @@ impl Absences {
         let known = std::mem::take(&mut self.since);
         // Observations from an earlier term of this leader are outdated.
         let known = if now.since(self.looked) < GOES_ON_FOR { known } else { BTreeMap::new() };
-        for device in view.devices.keys().filter(|device| is_away(view, reports, **device, known.contains_key(device)))
+        for device in
+            view.devices.keys().filter(|device| is_offline(view, reports, **device, known.contains_key(device)))
         {
             let reported = Duration::from_secs(reported(device).unwrap_or(0));
             let since = Moment(now.0.saturating_sub(u64::try_from(reported.as_nanos()).unwrap_or(u64::MAX)));
@@ -58,13 +59,13 @@ impl Absences {
         let away: BTreeMap<DeviceId, Duration> =
             self.since.keys().map(|device| (*device, self.of(now, *device))).collect();
         let is_back = |device: &&DeviceId| reports.nodes.values().any(|report| serves(report, **device));
-        let back = view.set_aside.iter().filter(|device| !away.contains_key(device)).filter(is_back);
+        let back = view.auto_out.iter().filter(|device| !away.contains_key(device)).filter(is_back);
         let back = back.map(|&device| Command::SetDeviceState { device, state: DeviceState::In });
         let mut commands: Vec<Command> = back.collect();
         let due = prospect(view, &reports.all().collect::<Vec<_>>(), &away).due(view);
         if !due.is_empty() && commands.is_empty() {
             tracing::warn!(devices = ?due, "marking devices out because they have been offline too long; their data will be rebuilt");
-            commands.push(Command::SetAside { devices: due, epoch: view.epoch });
+            commands.push(Command::AutoOut { devices: due, epoch: view.epoch });
         }
         commands
     }
@@ -75,7 +76,7 @@ impl Absences {
     }
 }
 
-fn is_away(view: &MetaState, reports: &Reports, device: DeviceId, was_away: bool) -> bool {
+fn is_offline(view: &MetaState, reports: &Reports, device: DeviceId, was_offline: bool) -> bool {
     let Some(node) = view.devices.get(&device).and_then(|record| view.node(record.node)) else { return false };
     match reports.nodes.get(&node.id) {
         _ if node.state == NodeState::Down => true,
@@ -83,7 +84,7 @@ fn is_away(view: &MetaState, reports: &Reports, device: DeviceId, was_away: bool
         _ if node.state == NodeState::Joining => false,
         Some(report) if answers(node.state) => !serves(report, device),
         // Without a report, nothing changes.
-        _ => was_away,
+        _ => was_offline,
     }
 }
 
@@ -147,7 +148,7 @@ pub fn rebuild(
     };
     // A device that was marked in and failed again before it got positions counts as marked out.
     let is_aside =
-        |device: &&DeviceId| view.set_aside.contains(device) || away.contains_key(device) && has_no_share_yet(**device);
+        |device: &&DeviceId| view.auto_out.contains(device) || away.contains_key(device) && has_no_share_yet(**device);
     let (aside, others): (Vec<DeviceId>, Vec<DeviceId>) = devices.iter().partition(is_aside);
     let Some(missing) = others.iter().find(|device| away.contains_key(device) && view.is_placed(**device)) else {
         let is_running = aside.iter().any(|device| view.is_placed(*device));
@@ -211,13 +212,13 @@ fn obstacle(
         }
     }
     let after = marked_out(view, missing);
-    pools.find_map(|pool| misfit(&after, pool)).or_else(|| check_room_for_rebuild(view, reports, leaving).err())
+    pools.find_map(|pool| misfit(&after, pool)).or_else(|| check_space_for_rebuild(view, reports, leaving).err())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::headroom::check_room;
+    use crate::headroom::check_space;
     use raft_meta::ClassCommand;
     use xsan_cluster::report::DeviceReport;
     use xsan_types::{NodeId, PoolId, Scheme};
@@ -319,7 +320,7 @@ mod tests {
         let two = seen(&state, GIB, &[(2, 700), (3, 1)]);
         assert_eq!(two.obstacle.as_deref(), Some("more than one host is offline"));
         // The first one is given up, and its data on its way elsewhere: then the second is one alone.
-        state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
+        state.apply(&Command::AutoOut { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
         state.apply(&Command::PlanMove { pool: PoolId(1), holes_allowed: false }).expect("planned");
         assert_eq!(seen(&state, GIB, &[(2, 1400), (3, 700)]).obstacle, None);
         let mut small = cluster(2);
@@ -349,7 +350,7 @@ mod tests {
                 let positions = places.positions.iter().flatten().filter(|at| **at == Some(report.id)).count();
                 report.used = used / 32 * positions as u64;
             }
-            assert_eq!(check_room(&state, &Vec::from_iter(all.all()), &[device(2)].into()), Ok(()), "{advice}");
+            assert_eq!(check_space(&state, &Vec::from_iter(all.all()), &[device(2)].into()), Ok(()), "{advice}");
         }
     }
 
@@ -371,7 +372,7 @@ mod tests {
     fn a_host_that_dies_again_after_its_rebuild_has_turned_back_needs_no_more_room() {
         let (mut state, pool) = (cluster(4), PoolId(1));
         state.apply(&Command::TurnBack { pool }).expect("done");
-        state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
+        state.apply(&Command::AutoOut { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
         let back = Command::SetDeviceState { device: device(2), state: DeviceState::In };
         for command in [Command::PlanMove { pool, holes_allowed: false }, back, Command::TurnBack { pool }] {
             state.apply(&command).expect("done");
@@ -384,7 +385,7 @@ mod tests {
     fn what_a_returned_host_keeps_does_not_hold_up_the_next_rebuild() {
         let (mut state, pool) = (cluster(7), PoolId(1));
         state.apply(&Command::RememberPositions).expect("done");
-        state.apply(&Command::SetAside { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
+        state.apply(&Command::AutoOut { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
         let back = Command::SetDeviceState { device: device(2), state: DeviceState::In };
         for command in [Command::PlanMove { pool, holes_allowed: false }, back] {
             state.apply(&command).expect("done");

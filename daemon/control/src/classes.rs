@@ -4,7 +4,7 @@ use raft_meta::{MetaState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xsan_api::{ClassPlan, ClassStatus, PlannedMove};
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::maps::node_name;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
@@ -73,7 +73,8 @@ pub fn plan(facts: &Facts, after: &MetaState) -> Result<ClassPlan, ClusterError>
             percent: (targets.len() * 100).div_ceil(old.all_positions().count().max(1)) as u64,
             bytes: targets.len() as u64 * each,
             devices: new.devices().len(),
-            usable_bytes: Room::of(after, &known, &Pool { next: Some(Arc::new(new)), ..pool.clone() }).usable_bytes,
+            usable_bytes: PoolCapacity::of(after, &known, &Pool { next: Some(Arc::new(new)), ..pool.clone() })
+                .usable_bytes,
         });
     }
     let refuse = |kind, message, advice: &str| Err(refused(kind, message, format!("nothing was changed; {advice}")));

@@ -94,7 +94,7 @@ fn jobs(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
         let node = now.devices.get(device).and_then(|record| now.node(record.node));
         node.map_or_else(String::new, |node| node.name.to_string())
     };
-    for device in now.set_aside.difference(&before.set_aside).filter(|device| before.is_placed(**device)) {
+    for device in now.auto_out.difference(&before.auto_out).filter(|device| before.is_placed(**device)) {
         let text = format!(
             "device {device} of {} was marked out because it was offline or failed for too long: its data will \
              be rebuilt on other devices",
@@ -103,7 +103,7 @@ fn jobs(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
         reported.push(("rebuild_began", name(device), text));
     }
     let was_rebuilt = |device: &&DeviceId| before.is_placed(**device) && !now.is_placed(**device);
-    for device in now.set_aside.iter().filter(was_rebuilt) {
+    for device in now.auto_out.iter().filter(was_rebuilt) {
         let text = format!("the rebuild of device {device} of {} is complete", name(device));
         reported.push(("rebuild_ended", name(device), text));
     }
@@ -315,7 +315,7 @@ mod tests {
     fn a_device_is_said_to_get_data_again_only_if_it_is_in() {
         let (mut aside, device) = (one_node(), DeviceId(1));
         aside.apply(&Command::AddDevice { device, node: NodeId(1), capacity: 1 << 30 }).expect("added");
-        aside.apply(&Command::SetAside { devices: [device].into(), epoch: aside.epoch }).expect("set aside");
+        aside.apply(&Command::AutoOut { devices: [device].into(), epoch: aside.epoch }).expect("set aside");
         for (state, is_informed) in [(DeviceState::In, true), (DeviceState::Out, false)] {
             let mut now = aside.clone();
             now.apply(&Command::SetDeviceState { device, state }).expect("set");

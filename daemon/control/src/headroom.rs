@@ -73,7 +73,7 @@ pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), Clus
     let view = &facts.view;
     let is_down = |node| view.node(node).is_some_and(|node| node.state == NodeState::Down);
     let away = view.devices.values().filter(|record| is_down(record.node) || facts.is_missing(record.id));
-    // A new disk that is away is no room.
+    // A new disk that is offline adds no space.
     let unused = away.map(|record| record.id).filter(|device| !view.is_placed(*device));
     let out = &out.iter().copied().chain(unused).collect::<BTreeSet<_>>();
     let after = marked_out(view, out);
@@ -81,7 +81,7 @@ pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), Clus
     let gets_worse = |pool: &&Pool| misfit(view, pool).is_none() || domains(&after, pool) < domains(view, pool);
     match after.pools.values().filter(gets_worse).find_map(|pool| misfit(&after, pool)) {
         Some(why) => Err(format!("{why}; add hosts or devices first")),
-        None => check_room_for_rebuild(view, &facts.reports().collect::<Vec<_>>(), out),
+        None => check_space_for_rebuild(view, &facts.reports().collect::<Vec<_>>(), out),
     }
     .map_err(ClusterError::Invalid)
 }
@@ -264,7 +264,7 @@ impl Usage {
 ///
 /// # Errors
 /// How much would have to move, how much free space is missing where, and which new disks would be enough.
-pub(crate) fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<DeviceId>) -> Result<(), String> {
+pub(crate) fn check_space(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<DeviceId>) -> Result<(), String> {
     let usage = Usage::new(view, reports);
     let shortfall = usage.shortfall(view, out);
     if shortfall.is_empty() {
@@ -273,7 +273,7 @@ pub(crate) fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeS
     // The advice is for one class at a time.
     let classes: BTreeSet<_> = out.iter().map(|device| class_of(view, *device)).collect();
     for class in classes.iter().filter(|_| classes.len() > 1) {
-        check_room(view, reports, &out.iter().copied().filter(|device| class_of(view, *device) == *class).collect())?;
+        check_space(view, reports, &out.iter().copied().filter(|device| class_of(view, *device) == *class).collect())?;
     }
     let class = out.first().and_then(|device| class_of(view, *device)).map(|class| format!(" of class {class}"));
     let names = |nodes: &mut dyn Iterator<Item = &NodeId>| {
@@ -297,16 +297,16 @@ pub(crate) fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeS
 
 /// The same for a rebuild, which always starts if a rebuild reserve covers the loss. What else the devices hold is garbage and
 /// stand-ins, and may not be freed until the lost devices are marked out.
-pub(crate) fn check_room_for_rebuild(
+pub(crate) fn check_space_for_rebuild(
     view: &MetaState,
     reports: &[&NodeReport],
     out: &BTreeSet<DeviceId>,
 ) -> Result<(), String> {
     if reserve::limits_in_use(view).next().is_none() {
-        return check_room(view, reports, out);
+        return check_space(view, reports, out);
     }
     let uncovered = reserve::uncovered(view, &Known::new(view, reports.iter().copied()), out);
-    if uncovered.is_empty() { Ok(()) } else { check_room(view, reports, &uncovered) }
+    if uncovered.is_empty() { Ok(()) } else { check_space(view, reports, &uncovered) }
 }
 
 #[cfg(test)]
@@ -352,7 +352,7 @@ pub(crate) mod tests {
         state.nodes.keys().all(|node| {
             let lost = if space.covers == FailureDomain::Device { 1 } else { usize::MAX };
             let out = state.devices_of(*node).map(|record| record.id).take(lost).collect();
-            check_room_for_rebuild(state, &[&report], &out).is_ok()
+            check_space_for_rebuild(state, &[&report], &out).is_ok()
         })
     }
 

@@ -57,7 +57,7 @@ fn lost_holders(now: Moment, view: &MetaState, pool: &Pool, reports: &Reports, a
         if let Some(report) = reports.nodes.get(&node.id).filter(|_| answers(node.state)) {
             // A failed device may still be readable, so it backfills while its node serves it.
             let is_served = report.devices.iter().any(|served| served.id == *device);
-            return !is_served && (view.lost_devices.contains(device) || view.set_aside.contains(device));
+            return !is_served && (view.lost_devices.contains(device) || view.auto_out.contains(device));
         }
         node.state == NodeState::Down && (record.state == DeviceState::Out || absences.of(now, *device) > offline_max)
     };

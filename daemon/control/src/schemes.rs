@@ -4,7 +4,7 @@ use raft_meta::{ClassCommand, Classes, MetaState, Name, Outcome};
 use std::collections::BTreeSet;
 use xsan_api::{SchemeOutlook, Schemes};
 use xsan_cluster::ClusterError;
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::maps::domain;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
@@ -62,14 +62,14 @@ fn room(
     scheme: Scheme,
     domain: FailureDomain,
     class: Option<&Name>,
-) -> Result<Room, ClusterError> {
+) -> Result<PoolCapacity, ClusterError> {
     let mut unused = (0..=view.pools.len()).map(|number| format!("p{number}"));
     let name: Name = unused.find(|name| view.pool_named(name).is_none()).unwrap_or_default().parse()?;
     let classes = Classes { data: class.cloned(), journal: None };
     let create = ClassCommand::CreatePool { name, scheme, failure_domain: Some(domain), classes }.into();
     let mut after = view.clone();
     match after.apply(&create)? {
-        Outcome::Pool(pool) => Ok(Room::of(&after, known, &after.pools[&pool])),
+        Outcome::Pool(pool) => Ok(PoolCapacity::of(&after, known, &after.pools[&pool])),
         other => unreachable!("creating a pool resulted in {other:?}"),
     }
 }

@@ -6,7 +6,7 @@ use raft_meta::{MetaState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xsan_cluster::budget::{Budget, Fit, Reclaim, SpaceBudget, Unsealed, Verdict};
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Shortage;
 use xsan_cluster::reserve::{self, Limit, Usage};
@@ -75,7 +75,7 @@ impl Count {
     }
 
     fn of(view: &MetaState, known: &Known<'_>, usage: &Usage, pool: &Pool) -> Self {
-        let (room, (least_bytes, most_bytes)) = (Room::of(view, known, pool), usage.needed_bounds(pool));
+        let (room, (least_bytes, most_bytes)) = (PoolCapacity::of(view, known, pool), usage.needed_bounds(pool));
         let of_reserve =
             Limit::of(view, pool.id).map(|limit| Budget { limit_bytes: limit.limit_bytes, least_bytes, most_bytes });
         let budget = of_reserve.filter(|budget| budget.limit_bytes < room.budget.limit_bytes).unwrap_or(room.budget);

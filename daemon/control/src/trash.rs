@@ -7,7 +7,7 @@
 use raft_meta::{MetaState, Pool, Trashed, Volume};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Reports, WaitCause};
 use xsan_cluster::reserve::{Usage, limits_in_use};
@@ -62,7 +62,7 @@ pub fn taken_percent(view: &MetaState, known: &Known<'_>, reports: &Reports, poo
     }
     let is_own = |id| view.volume(id).is_some_and(|volume| volume.pool == pool.id);
     let mut served = reports.all().flat_map(|report| &report.volumes);
-    let room = Room::of(view, known, pool);
+    let room = PoolCapacity::of(view, known, pool);
     if room.are_devices_full && served.any(|(id, reported)| reported.waits_for(WaitCause::NoSpace) && is_own(*id)) {
         return 100;
     }

@@ -4,7 +4,7 @@ pub(crate) mod space;
 
 use crate::headroom::check_without;
 use crate::survival;
-use crate::survival::offline::{names_of_away, names_of_nodes};
+use crate::survival::offline::{names_of_nodes, names_of_offline};
 use crate::survival::{Scenario, Survival, Verdict};
 use raft_meta::{Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,7 +77,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
     fatal.extend(keys_end(facts, lost));
     let affected = view.volume_names.iter().filter_map(|(name, id)| {
         let verdict = survival.volumes.get(id).filter(|verdict| verdict.fate != Fate::Readable)?;
-        let waits_for = names_of_away(facts, &verdict.waits_for);
+        let waits_for = names_of_offline(facts, &verdict.waits_for);
         Some(VolumeOutlook { name: name.to_string(), fate: verdict.fate, waits_for })
     });
     let volumes: Vec<VolumeOutlook> = affected.collect();

@@ -6,7 +6,7 @@ use xsan_env::Buf;
 use xsan_types::{DeviceId, FlushRequest, MemberRef, SegmentName};
 use xsan_wire::Class;
 use xsan_wire::message::{Answer, NodeProxy, NodeRequest, PendingAnswer};
-use xsan_wire::node::{NodeApi, NodeError, NodeResult, Room, unflushed};
+use xsan_wire::node::{NodeApi, NodeError, NodeResult, SpaceClass, unflushed};
 
 /// Which rule is broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl Broken {
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        room: Room,
+        room: SpaceClass,
     ) -> NodeResult<u64> {
         let (rule, end) = (self.rule, offset + data.len() as u64);
         if rule == Rule::Append && offset > 0 && is_dropped(member.device, segment, offset) {

@@ -11,7 +11,7 @@ use xsan_node::{DeviceHandle, DeviceIdentity, LogPosition, MemoryIndex, Node, No
 use xsan_types::{
     ClusterId, DeviceId, Epoch, Generation, NodeId, PgId, PoolId, Scheme, SegmentName, ShardId, VolumeId,
 };
-use xsan_wire::node::{NodeApi, PutShard, Room};
+use xsan_wire::node::{NodeApi, PutShard, SpaceClass};
 
 pub(crate) const POOL: PoolId = PoolId(1);
 pub(crate) const VOLUME: VolumeId = VolumeId(1);
@@ -84,7 +84,7 @@ impl TestNode {
     pub(crate) async fn put(&self, shard: ShardId) {
         let data = Buf::copied(&[7; 8192]);
         let (device, hash) = (self.device, *blake3::hash(&data).as_bytes());
-        let put = PutShard { device, shard, epoch: Epoch(0), hash, data: vec![data], room: Room::Free };
+        let put = PutShard { device, shard, epoch: Epoch(0), hash, data: vec![data], room: SpaceClass::Free };
         self.node.put_shard(put).await.expect("stored");
     }
 

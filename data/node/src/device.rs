@@ -39,7 +39,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify};
 use xsan_env::blocking::Queue;
 use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_types::{ClusterId, DeviceId, ErrorKind, Generation, Incarnation, ShardId, VolumeId};
-use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, Room, reserve_bytes};
+use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, SpaceClass, reserve_bytes};
 
 /// Replicas and open shards grow by at least this, while there is room.
 const GROWTH_BYTES: u64 = 1 << 20;
@@ -351,11 +351,11 @@ impl Device {
         inner: &mut Inner,
         usage: Usage,
         bytes: u64,
-        room: Room,
+        room: SpaceClass,
     ) -> Result<Vec<Extent>, NodeError> {
         let kept = match room {
-            Room::Free => reserve_bytes(inner.space.capacity()),
-            Room::Reserve => 0,
+            SpaceClass::Free => reserve_bytes(inner.space.capacity()),
+            SpaceClass::Reserve => 0,
         };
         if inner.space.free_bytes() < bytes + kept {
             inner.reclaim_for(bytes + kept);
@@ -374,7 +374,7 @@ impl Device {
         reserved: u64,
         offset: u64,
         end: u64,
-        room: Room,
+        room: SpaceClass,
     ) -> Result<Vec<Extent>, NodeError> {
         if end <= reserved {
             return Ok(Vec::new());
@@ -389,8 +389,8 @@ impl Device {
             return Ok(extents);
         }
         let ahead = match room {
-            Room::Free => GROWTH_BYTES,
-            Room::Reserve => 0,
+            SpaceClass::Free => GROWTH_BYTES,
+            SpaceClass::Reserve => 0,
         };
         Self::take_space(inner, usage, (end - reserved).max(ahead), room)
     }

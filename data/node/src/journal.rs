@@ -15,7 +15,7 @@ use xsan_types::{
     Appended, ClosedMember, FlushRequest, Generation, MemberRef, MemberState, OpenReplica, RegisterView,
     SEGMENT_BYTES_MAX, SealedSegment, SegmentName, SetId, VolumeId,
 };
-use xsan_wire::node::{CreateMember, CreatedMember, NodeError, NodeResult, Room};
+use xsan_wire::node::{CreateMember, CreatedMember, NodeError, NodeResult, SpaceClass};
 
 /// An open replica is at most this long: records of a segment with headers and rows.
 const REPLICA_BYTES_MAX: u64 = 2 * SEGMENT_BYTES_MAX;
@@ -81,7 +81,7 @@ impl Device {
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        room: Room,
+        room: SpaceClass,
     ) -> NodeResult<u64> {
         count(&self.counters.appends, 1);
         self.start_in_order(data, move |device, data| device.start_append(&at, segment, offset, data, room))
@@ -94,7 +94,7 @@ impl Device {
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        room: Room,
+        room: SpaceClass,
     ) -> Calls<NodeResult<u64>> {
         let bytes = data.len() as u64;
         let end = offset.checked_add(bytes).filter(|&end| end <= REPLICA_BYTES_MAX).ok_or(NodeError::Invalid)?;

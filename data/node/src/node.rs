@@ -26,7 +26,7 @@ use xsan_types::{
 };
 use xsan_wire::node::{
     AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
-    PutShard, Room, ShardInfo,
+    PutShard, ShardInfo, SpaceClass,
 };
 
 /// A test read is one block.
@@ -600,7 +600,14 @@ impl NodeApi for Node {
         self.on(request.device, |device| device.create_member(request))
     }
 
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64> {
+    fn append(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        room: SpaceClass,
+    ) -> NodeResult<u64> {
         self.on(member.device, |device| device.append(member, segment, offset, data, room))
     }
 
@@ -722,7 +729,7 @@ impl NodeApi for Node {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: Room,
+        room: SpaceClass,
     ) -> NodeResult<u64> {
         self.on(device, |device| device.append_shard(incarnation, shard, offset, data, room))
     }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{Epoch, Incarnation, RegisterView, SEGMENT_BYTES_MAX, SegmentName, ShardId, VolumeId};
-use xsan_wire::node::{HoldShard, NodeError, NodeResult, Priority, PutShard, Room, ShardInfo};
+use xsan_wire::node::{HoldShard, NodeError, NodeResult, Priority, PutShard, ShardInfo, SpaceClass};
 
 const HEADER: u64 = SHARD_HEADER_BYTES as u64;
 /// A shard is verified in runs of this size, each with one seek. The last run may be a quarter longer.
@@ -479,7 +479,7 @@ impl Device {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: Room,
+        room: SpaceClass,
     ) -> NodeResult<u64> {
         count(&self.counters.shard_appends, 1);
         self.start_in_order(data, move |device, data| device.start_shard_append(incarnation, shard, offset, data, room))
@@ -491,7 +491,7 @@ impl Device {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: Room,
+        room: SpaceClass,
     ) -> Calls<NodeResult<u64>> {
         self.check_writable()?;
         if incarnation != self.incarnation {

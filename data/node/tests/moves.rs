@@ -14,7 +14,7 @@ use xsan_types::{
     ClusterId, DeviceId, Epoch, Generation, Incarnation, NodeId, PgId, SegmentName, ShardId, ShardIndex as Index,
     VolumeId,
 };
-use xsan_wire::node::{HoldShard, NodeApi, NodeError, PutShard, Room};
+use xsan_wire::node::{HoldShard, NodeApi, NodeError, PutShard, SpaceClass};
 
 const DEVICE: DeviceId = DeviceId(7);
 /// Not open, and out.
@@ -175,7 +175,7 @@ fn put(number: u64, epoch: u64) -> PutShard {
         epoch: Epoch(epoch),
         hash: hash(number),
         data: vec![body(number)],
-        room: Room::Free,
+        room: SpaceClass::Free,
     }
 }
 
@@ -192,8 +192,9 @@ fn what_is_written_under_an_old_map_to_a_position_of_others_is_refused() {
     run(|env| async move {
         let bench = Bench::new(env).await;
         let (node, incarnation) = (&bench.node, bench.incarnation().await);
-        let append =
-            |number, offset| node.append_shard(DEVICE, incarnation, id(number), offset, vec![body(1)], Room::Free);
+        let append = |number, offset| {
+            node.append_shard(DEVICE, incarnation, id(number), offset, vec![body(1)], SpaceClass::Free)
+        };
         append(5, 0).await.unwrap();
         bench.map(4, [1, 5, 6]);
         for epoch in [0, 3, 4] {
@@ -291,7 +292,7 @@ fn a_shard_that_is_being_finished_is_open_or_listed_for_whoever_settles() {
         for (operation, nth) in [(Operation::Write, 1), (Operation::Write, 2), (Operation::Flush, 1)] {
             let bench = Bench::new(env.clone()).await;
             let incarnation = bench.incarnation().await;
-            bench.node.append_shard(DEVICE, incarnation, id(1), 0, vec![body(1)], Room::Free).await.unwrap();
+            bench.node.append_shard(DEVICE, incarnation, id(1), 0, vec![body(1)], SpaceClass::Free).await.unwrap();
             bench.map(4, [1]);
             bench.disk.fault_nth(operation, nth, Fault::Stall);
             let finish = bench.node.finish_shard(DEVICE, incarnation, id(1), 8192, hash(1));
@@ -322,7 +323,7 @@ fn open_shards_that_nobody_can_finish_keep_the_move_from_its_end_until_they_are_
     run(|env| async move {
         let mut bench = Bench::new(env).await;
         let incarnation = bench.incarnation().await;
-        bench.node.append_shard(DEVICE, incarnation, id(1), 0, vec![body(1)], Room::Free).await.unwrap();
+        bench.node.append_shard(DEVICE, incarnation, id(1), 0, vec![body(1)], SpaceClass::Free).await.unwrap();
         bench.map(4, [1]);
         NodeApi::close(&*bench.node, DEVICE, VOLUME, Generation(2)).await.unwrap();
         assert_eq!(bench.node.settle(DEVICE).await, Ok(vec![id(1)]), "who takes over has not read it yet");
@@ -410,7 +411,7 @@ fn a_shard_is_held_only_with_the_very_bytes() {
         let other = HoldShard { hash: hash(2), ..hold(1, 1) };
         assert_eq!(bench.node.hold_shard(other).await, Err(NodeError::NotFound));
         let incarnation = bench.incarnation().await;
-        bench.node.append_shard(DEVICE, incarnation, id(3), 0, vec![body(3)], Room::Free).await.unwrap();
+        bench.node.append_shard(DEVICE, incarnation, id(3), 0, vec![body(3)], SpaceClass::Free).await.unwrap();
         assert_eq!(bench.node.hold_shard(hold(3, 1)).await, Err(NodeError::NotFound), "not sealed");
         bench.map(4, [1]);
         assert_eq!(bench.node.hold_shard(hold(1, 4)).await, stale(4), "it may be freed here at any time");
@@ -535,7 +536,11 @@ fn rows_that_were_never_finished_are_listed_as_open() {
         let bench = Bench::new(env).await;
         let incarnation = bench.incarnation().await;
         for number in 1..=5 {
-            bench.node.append_shard(DEVICE, incarnation, id(number), 0, vec![body(number)], Room::Free).await.unwrap();
+            bench
+                .node
+                .append_shard(DEVICE, incarnation, id(number), 0, vec![body(number)], SpaceClass::Free)
+                .await
+                .unwrap();
         }
         for number in [2, 4] {
             bench.node.finish_shard(DEVICE, incarnation, id(number), 8192, hash(number)).await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::DeviceId;
-use xsan_wire::node::{DeviceStatus, reserve_bytes, room_bytes};
+use xsan_wire::node::{DeviceStatus, available_bytes, reserve_bytes};
 
 /// A device has a price above this fill level.
 const PRICED_FROM: f64 = 0.9;
@@ -29,7 +29,7 @@ impl Level {
     pub(crate) fn of(status: &DeviceStatus) -> Self {
         Self {
             used: status.used,
-            fillable: room_bytes(status.capacity, 0).max(1),
+            fillable: available_bytes(status.capacity, 0).max(1),
             for_copies: status.for_copies(),
             spared: reserve_bytes(status.capacity) / 2,
         }

@@ -1,4 +1,4 @@
-//! One pool: segments spread over devices. [`HomeStore`] implements `lsm-block`'s `SegmentStore` on top of `NodeApi`.
+//! One pool: segments spread over devices. [`VolumeStore`] implements `lsm-block`'s `SegmentStore` on top of `NodeApi`.
 //!
 //! Owner: the process that runs volume owners; one [`Pool`] serves all volumes of its pool. It keeps no state that must
 //! survive: the map comes from outside ([`Pool::set_view`]), names and lengths from the volume.
@@ -8,7 +8,7 @@
 //!   [`degraded`] and [`repair`]: one shard read when all is well, any k shards when not. - [`holes`]: missing positions
 //!   rebuilt from verified shards; [`salvage`] makes such out of damaged ones; [`helper`] has other nodes do it. - [`rows`]: large
 //!   writes straight to k+m extents (P9). - [`load`]: how quick each device answers, for hedges. - [`bucket`]: cold segments (P13). -
-//!   [`stand_ins`]: copies of shards whose positions are offline. - [`home`]: all pools, as one volume sees them. -
+//!   [`stand_ins`]: copies of shards whose positions are offline. - [`volume_store`]: all pools, as one volume sees them. -
 //!   [`garbage`]: deletions that wait.
 //!
 //! Bounds: memory of seals and of repairs by [`WorkLimits::bytes`]; reads and appends hold what their
@@ -27,7 +27,6 @@ mod garbage;
 mod hasher;
 mod helper;
 mod holes;
-mod home;
 mod load;
 mod loss;
 mod members;
@@ -47,15 +46,16 @@ mod stats;
 mod suspects;
 mod task;
 mod view;
+mod volume_store;
 
 pub use bucket::{Answer, Bucket, Troubles};
 pub use config::{News, PoolConfig, WorkLimits};
 pub use error::PoolError;
 pub use helper::{Helper, Order};
-pub use home::{HomeStore, Pools};
 pub use load::Loads;
 pub use pool::Pool;
 pub use remains::Remains;
 pub use stand_ins::{Protection, StandIns};
 pub use stats::PoolStats;
 pub use view::{DeviceView, PoolView};
+pub use volume_store::{Pools, VolumeStore};

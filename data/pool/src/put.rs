@@ -6,7 +6,7 @@ use crate::space::insist;
 use crate::view::View;
 use std::sync::Arc;
 use xsan_types::{SegmentName, ShardId, ShardIndex};
-use xsan_wire::node::{NodeError, Priority, PutShard, Room};
+use xsan_wire::node::{NodeError, Priority, PutShard, SpaceClass};
 
 /// Why a position stays a hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(crate) async fn put(
             epoch: view.map.epoch,
             hash: shard.hash,
             data: shard.data.clone(),
-            room: Room::Free,
+            room: SpaceClass::Free,
         };
         let started = match claim {
             Claim::Repair(priority) => link.node.put_shard_with(request, priority),
@@ -67,7 +67,7 @@ pub(crate) async fn put(
                         Err(NodeError::NoSpace) => {
                             let _claim =
                                 pool.claim_reserve(&link, bytes, unsealed_bytes / pool.scheme().k() as u64).await?;
-                            link.node.put_shard(PutShard { room: Room::Reserve, ..request }).await
+                            link.node.put_shard(PutShard { room: SpaceClass::Reserve, ..request }).await
                         }
                         answer => answer,
                     }

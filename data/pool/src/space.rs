@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::Mutex as AsyncMutex;
 use xsan_env::{Moment, Mutex};
 use xsan_types::{DeviceId, PgId};
-use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, Priority, Room};
+use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, Priority, SpaceClass};
 
 /// Between two looks for space, while somebody waits for it.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(200);
@@ -146,7 +146,7 @@ impl Pool {
         if let Some(status) = &status {
             self.full.note(status, self.env.now());
         }
-        let is_full = status.is_some_and(|status| !status.has_room());
+        let is_full = status.is_some_and(|status| !status.has_space());
         let is_news = {
             let mut devices = self.full.devices.lock();
             if is_full { devices.insert(device) } else { devices.remove(&device) }
@@ -293,18 +293,18 @@ pub(crate) fn insist<T: Send + 'static>(
     pool: &Arc<Pool>,
     link: &Arc<Link>,
     bytes: u64,
-    call: impl Fn(&Link, Room) -> NodeResult<T> + Send + 'static,
+    call: impl Fn(&Link, SpaceClass) -> NodeResult<T> + Send + 'static,
 ) -> NodeResult<T> {
     let is_full = pool.full.devices.lock().contains(&link.device);
     // Whoever takes the reserve unasked does not notice that it is being used up.
-    let first = call(link, if is_full { Room::Reserve } else { Room::Free });
+    let first = call(link, if is_full { SpaceClass::Reserve } else { SpaceClass::Free });
     let (pool, link) = (Arc::clone(pool), Arc::clone(link));
     Box::pin(async move {
         let mut answer = first.await;
         let (mut tries, mut asked_for_all) = (0, false);
         while matches!(answer, Err(NodeError::NoSpace)) && tries < TRIES {
             let status = pool.ask_for_space(&link).await.ok_or(NodeError::Unavailable)?;
-            if asked_for_all && status.has_room() {
+            if asked_for_all && status.has_space() {
                 break;
             }
             if tries > 0 {
@@ -312,7 +312,7 @@ pub(crate) fn insist<T: Send + 'static>(
             }
             // Bytes that would be refused are not sent.
             if status.free() >= bytes {
-                answer = call(&link, Room::Reserve).await;
+                answer = call(&link, SpaceClass::Reserve).await;
                 asked_for_all = true;
             }
             tries += 1;

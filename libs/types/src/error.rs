@@ -12,7 +12,7 @@ pub enum ErrorKind {
     Exists,
     /// No room left. Free or add space; nothing was lost.
     NoSpace,
-    /// A part that is needed is away (node down, too few shards). Retry: it may come back.
+    /// A part that is needed is offline (node down, too few shards). Retry: it may come back.
     Unavailable,
     /// A newer owner exists or the member is closed. Stop for ever; never retry under the same generation.
     Fenced,

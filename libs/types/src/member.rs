@@ -48,7 +48,7 @@ pub struct SealedSegment {
     pub footer_offset: u64,
     /// CRC-32C of the footer's bytes.
     pub footer_crc: Crc32c,
-    /// Positions whose devices were away at the seal, a bit per shard index: a new owner goes on filling them.
+    /// Positions whose devices were offline at the seal, a bit per shard index: a new owner goes on filling them.
     pub holes: u64,
 }
 

@@ -67,7 +67,7 @@ impl NodeError {
 
 /// Which room of a device a write may take (docs/design/space.md#the-device-reserve).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Room {
+pub enum SpaceClass {
     /// What is free beyond the reserve: for all that can wait.
     Free,
     /// The reserve as well: for what must always work.
@@ -78,7 +78,7 @@ pub enum Room {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendMode {
     /// Which space it may take.
-    pub room: Room,
+    pub room: SpaceClass,
     /// The node should flush before it answers. A disk without a volatile cache always does.
     pub flush: bool,
 }
@@ -102,9 +102,9 @@ pub enum Priority {
 }
 
 /// Least room that is worth telling of: more than any single write asks for.
-const ROOM_BYTES_MIN: u64 = 16 << 20;
+const AVAILABLE_BYTES_MIN: u64 = 16 << 20;
 
-/// The part of a device that [`Room::Free`] leaves alone: 1/32, at least 32 MiB and at most 1 GiB, but never more than 1/8.
+/// The part of a device that [`SpaceClass::Free`] leaves alone: 1/32, at least 32 MiB and at most 1 GiB, but never more than 1/8.
 #[must_use]
 pub fn reserve_bytes(capacity: u64) -> u64 {
     (capacity / 32).clamp(32 << 20, 1 << 30).min(capacity / 8)
@@ -113,16 +113,16 @@ pub fn reserve_bytes(capacity: u64) -> u64 {
 /// What must be free of a device before new data finds room there.
 fn free_bytes_min(capacity: u64) -> u64 {
     let reserve = reserve_bytes(capacity);
-    reserve + reserve.min(ROOM_BYTES_MIN)
+    reserve + reserve.min(AVAILABLE_BYTES_MIN)
 }
 
 /// Whether new data finds room on a device that has so many bytes, of them so many used.
-pub fn has_room(capacity: u64, used: u64) -> bool {
+pub fn has_space(capacity: u64, used: u64) -> bool {
     capacity.saturating_sub(used) >= free_bytes_min(capacity)
 }
 
 /// For how much new data there is room on such a device.
-pub fn room_bytes(capacity: u64, used: u64) -> u64 {
+pub fn available_bytes(capacity: u64, used: u64) -> u64 {
     capacity.saturating_sub(used).saturating_sub(free_bytes_min(capacity))
 }
 
@@ -162,7 +162,7 @@ pub struct PutShard {
     /// The bytes, concatenated; total a multiple of 4096. Pieces are aligned to 4096 in memory and length.
     pub data: Vec<Buf>,
     /// Which room it may take.
-    pub room: Room,
+    pub room: SpaceClass,
 }
 
 /// Asks whether a shard is at its place (P11).
@@ -214,8 +214,8 @@ pub struct DeviceStatus {
 
 impl DeviceStatus {
     /// Whether new data finds room.
-    pub fn has_room(&self) -> bool {
-        has_room(self.capacity, self.used)
+    pub fn has_space(&self) -> bool {
+        has_space(self.capacity, self.used)
     }
 
     /// How much room is needed: 0 as long as there is plenty, 1 where the reserve begins (docs/design/space.md#pressure).
@@ -227,7 +227,7 @@ impl DeviceStatus {
 
     /// Free bytes above what cleaning keeps free: 1/18 of the device, and enough that it is not full (docs/design/space.md#pressure).
     pub fn spare_bytes(&self) -> u64 {
-        self.free().saturating_sub(self.capacity / 18).min(room_bytes(self.capacity, self.used))
+        self.free().saturating_sub(self.capacity / 18).min(available_bytes(self.capacity, self.used))
     }
 
     /// How hard cleaning must work: 0 while 1/50 of the device is spare, 1 when nothing is. Never less than [`Self::need`].
@@ -267,7 +267,14 @@ pub trait NodeApi: Send + Sync + 'static {
     /// *contiguous* length completed on the device (P4), which may be less than `offset` + data when an earlier append is
     /// still running, and more when later ones are done. Offset and length are multiples of the sector. `NoSpace`: the same bytes may
     /// be sent again, for other room, and whatever was sent behind them is refused or waits for them.
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64>;
+    fn append(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        room: SpaceClass,
+    ) -> NodeResult<u64>;
 
     /// The same, possibly followed by a flush (docs/design/writes.md#commits). Only the answer tells whether there was one.
     fn append_with(
@@ -374,7 +381,7 @@ pub trait NodeApi: Send + Sync + 'static {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: Room,
+        room: SpaceClass,
     ) -> NodeResult<u64>;
 
     /// The same, possibly followed by a flush, as in [`NodeApi::append_with`].

@@ -52,8 +52,8 @@ impl Index {
         let border = state.roots.root.border;
         let may_go = |line: &&Line| {
             let is_settled = line.number < border && !line.fresh && line.touched > 0;
-            let is_at_home = !state.segments.is_unwanted_data(line, true);
-            is_settled && !line.is_cold && is_at_home && !skipped.contains(&line.number)
+            let is_in_target_pool = !state.segments.is_unwanted_data(line, true);
+            is_settled && !line.is_cold && is_in_target_pool && !skipped.contains(&line.number)
         };
         let coolest = state.segments.lines().filter(may_go).min_by_key(|line| line.touched)?;
         Some((coolest.touched, state.segments.get(coolest.number)?))

@@ -1,5 +1,5 @@
 //! Segments from which all that is alive is to be copied: those of other volumes while a clone is flattened, and the volume's own
-//! in pools that are not its home any more (docs/design/index.md#changing-pools), or with plain blocks once it is encrypted
+//! in pools that are not its target pool any more (docs/design/index.md#changing-pools), or with plain blocks once it is encrypted
 //! (docs/design/security.md#conversion).
 
 use super::Index;
@@ -9,7 +9,7 @@ use super::segments::{Line, first_of};
 use std::collections::BTreeSet;
 use xsan_types::PoolId;
 
-/// What a volume has in pools that are not its home.
+/// What a volume has in pools that are not its target pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Elsewhere {
     /// Its segments there, also those that only snapshots need.
@@ -26,10 +26,10 @@ impl Index {
         self.state().flattens = flattens;
     }
 
-    /// New segments are in `home`, and those of the index possibly in `index_pool`.
-    pub fn set_pools(&self, home: PoolId, index_pool: Option<PoolId>) {
+    /// New segments are in `target_pool`, and those of the index possibly in `index_pool`.
+    pub fn set_pools(&self, target_pool: PoolId, index_pool: Option<PoolId>) {
         let mut state = self.state();
-        state.segments.set_home(home, index_pool);
+        state.segments.set_target_pool(target_pool, index_pool);
         state.update_usage();
     }
 

@@ -3,8 +3,8 @@
 use super::{MemoryStore, SHORTAGE_DIVISOR, concat, rows};
 use crate::segment::Band;
 use crate::store::{
-    Check, Cooling, GroupLoss, HeldShard, Holes, Home, NewMember, Permit, PoolSpace, RowWriter, SegmentRead,
-    SegmentStore, StoreError, StoreResult, Work,
+    Check, Cooling, GroupLoss, HeldShard, Holes, NewMember, Permit, PoolSpace, RowWriter, SegmentRead, SegmentStore,
+    StoreError, StoreResult, TargetPool, Work,
 };
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
@@ -16,8 +16,8 @@ use xsan_types::{
 };
 
 impl SegmentStore for MemoryStore {
-    fn home(&self) -> Home {
-        self.state().home
+    fn target_pool(&self) -> TargetPool {
+        self.state().target_pool
     }
 
     fn data_shards(&self, _: PgId) -> usize {
@@ -56,7 +56,7 @@ impl SegmentStore for MemoryStore {
 
     fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId {
         let state = self.state();
-        let (groups, pool) = (u64::from(state.groups()), state.home.pool);
+        let (groups, pool) = (u64::from(state.groups()), state.target_pool.pool);
         PgId { pool, index: (volume.0.wrapping_mul(31).wrapping_add(number) % groups) as u32 }
     }
 

@@ -3,7 +3,7 @@
 use super::bucket::Bucket;
 use super::rows::RowSegment;
 use super::{Test, shard_indexes};
-use crate::store::{GroupLoss, HeldShard, Holes, Home, NewMember, SegmentRead, StoreError};
+use crate::store::{GroupLoss, HeldShard, Holes, NewMember, SegmentRead, StoreError, TargetPool};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::{Buf, BufMut};
 use xsan_types::{
@@ -148,7 +148,7 @@ pub(super) struct State {
     pub(super) incarnations: u64,
     pub(super) random: Random,
     pub(super) group_loss: GroupLoss,
-    pub(super) home: Home,
+    pub(super) target_pool: TargetPool,
     pub(super) test: Test,
     pub(super) bucket: Bucket,
 }

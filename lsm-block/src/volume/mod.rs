@@ -56,7 +56,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, DeviceId, Epoch, PgId, 
 
 pub use recover::WaitReason;
 pub use segments::memory::SegmentMemory;
-pub use shared::{FREEING_SPACE, Health, Piece, STRANDED, VolumeCounters, VolumeStatus, Waits};
+pub use shared::{FREEING_SPACE, Health, Piece, UNREADABLE_ROWS, VolumeCounters, VolumeStatus, Waits};
 pub use snapshot::Snapshot;
 pub use snapshot::barrier::Hold;
 pub use source::SourceReader;
@@ -245,8 +245,8 @@ impl Volume {
             true => (checked, BTreeSet::new()),
             false => shared.jobs.asked.lock().expect("asked lock").clone(),
         };
-        let stranded = shared.open.stranded();
-        lacks.extend(stranded.into_iter().flat_map(|(rows, _)| shared.store.positions(rows.pg)).flatten());
+        let unreadable = shared.open.unreadable();
+        lacks.extend(unreadable.into_iter().flat_map(|(rows, _)| shared.store.positions(rows.pg)).flatten());
         let missing = shared.index.missing();
         let device = |(pg, index): (PgId, ShardIndex)| *shared.store.positions(pg).get(usize::from(index.0))?;
         lacks.extend(missing.into_iter().filter_map(device));
@@ -538,7 +538,7 @@ impl Volume {
     }
 
     /// Completes when all of the volume is in its target pool, and no read needs another one.
-    /// `change`: of the [`Home`](crate::store::Home) that is meant. Answers `false` if the volume stops before.
+    /// `change`: of the [`TargetPool`](crate::store::Home) that is meant. Answers `false` if the volume stops before.
     pub fn settled(&self, change: u64) -> BoxFuture<'static, bool> {
         self.wait_for(&self.shared.jobs.settled, move |settled| *settled == Some(change))
     }

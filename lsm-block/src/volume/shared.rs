@@ -32,8 +32,8 @@ use xsan_types::{
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Why writes wait that were not refused yet.
 pub const FREEING_SPACE: &str = "its pool is full, and is being searched for garbage";
-/// Why a volume with stranded rows waits (docs/design/writes.md#limits).
-pub const STRANDED: &str = "its newest writes cannot be read back";
+/// Why a volume with unreadable rows waits (docs/design/writes.md#limits).
+pub const UNREADABLE_ROWS: &str = "its newest writes cannot be read back";
 /// How long a write that found no space is reported as waiting. A guest that still needs it retries.
 const SHORTAGE_REPORTED_FOR: Duration = Duration::from_secs(10);
 
@@ -61,7 +61,7 @@ pub struct Waits {
     /// No device has space for a new journal member.
     pub lacks_journal_space: bool,
     /// Rows that are not sealed yet cannot be read back.
-    pub is_stranded: bool,
+    pub has_unreadable_rows: bool,
     /// A read reaches too few shards.
     pub lacks_shards: bool,
 }
@@ -670,7 +670,7 @@ impl Shared {
     fn waits(&self) -> Waits {
         Waits {
             lacks_journal_space: self.lacks_journal_space.load(Ordering::Relaxed),
-            is_stranded: !self.open.stranded().is_empty(),
+            has_unreadable_rows: !self.open.unreadable().is_empty(),
             lacks_shards: self.waiting_reads.lock().expect("waiting reads lock").lacking_shards > 0,
         }
     }
@@ -681,8 +681,8 @@ impl Shared {
             let reason = if is_refused { StoreError::NoSpace.to_string() } else { FREEING_SPACE.to_owned() };
             return Health::Waiting { since: at, reason };
         }
-        if let (Health::Serving, Some(&(_, since))) = (&health, self.open.stranded().first()) {
-            return Health::Waiting { since, reason: STRANDED.to_owned() };
+        if let (Health::Serving, Some(&(_, since))) = (&health, self.open.unreadable().first()) {
+            return Health::Waiting { since, reason: UNREADABLE_ROWS.to_owned() };
         }
         let waiting = self.waiting_reads.lock().expect("waiting reads lock");
         if health != Health::Serving || waiting.count == 0 {
@@ -795,7 +795,7 @@ impl Shared {
             members: set.members.iter().map(|member| member.at).collect(),
             members_wanted: self.store.set_size(),
             segments: self.index.segment_count(),
-            segments_with_holes: self.open.stranded().len() + self.index.hole_count(),
+            segments_with_holes: self.open.unreadable().len() + self.index.hole_count(),
             segments_lost: self.segments_lost(),
             repair_rate: self.jobs.repair_rate.lock().expect("rate lock").at(self.env.now()),
             unchecked,

@@ -218,8 +218,11 @@ fn a_segment_whose_last_row_was_filled_up_is_cleaned_like_any_other() {
             Some(footer.entries.iter().any(|entry| entry.kind == EntryKind::Unused))
         };
         assert!(rig.store.segments(VOLUME).into_iter().any(|name| has_unused(name) == Some(true)));
-        rig.store.set_home(xsan_types::PoolId(2));
-        assert_eq!(env.timeout(Duration::from_secs(600), volume.settled(rig.store.home().change)).await, Some(true));
+        rig.store.set_target_pool(xsan_types::PoolId(2));
+        assert_eq!(
+            env.timeout(Duration::from_secs(600), volume.settled(rig.store.target_pool().change)).await,
+            Some(true)
+        );
         assert_has(&rig, &volume, 2, "in another pool").await;
     });
 }

@@ -58,7 +58,7 @@ fn pinned_garbage_is_reported_in_a_former_pool_where_it_cannot_be_packed() {
         }
         volume.count_live().await.expect("a checkpoint");
         let _migration = rig.store.hold_copies();
-        rig.store.set_home(xsan_types::PoolId(2));
+        rig.store.set_target_pool(xsan_types::PoolId(2));
         rig.until(&volume, |status| status.pinned_garbage_bytes > 0).await;
         let pinned = volume.status().pinned_garbage_bytes;
         assert!((SIZE / 2..SIZE * 6 / 10).contains(&pinned), "{pinned} of {SIZE} bytes");

@@ -12,14 +12,14 @@ fn rs42() -> Scheme {
     Scheme::rs(4, 2).expect("a scheme")
 }
 
-/// Waits until the volume says that it is at home, and then looks whether that is so.
+/// Waits until the volume says that it is in its target pool, and then looks whether that is so.
 async fn settle(rig: &Rig, volume: &Volume) {
-    let home = rig.store.home();
+    let target_pool = rig.store.target_pool();
     volume.checkpoint().await.expect("a checkpoint");
-    let settled = rig.env.timeout(Duration::from_secs(600), volume.settled(home.change)).await;
+    let settled = rig.env.timeout(Duration::from_secs(600), volume.settled(target_pool.change)).await;
     assert_eq!(settled, Some(true), "{:?}", volume.status());
     // What owners before it left behind is found when devices are asked what they hold.
-    let is_left = || rig.store.segments(VOLUME).iter().any(|name| name.pg.pool != home.pool);
+    let is_left = || rig.store.segments(VOLUME).iter().any(|name| name.pg.pool != target_pool.pool);
     let is_gone = async {
         while is_left() {
             rig.env.sleep(Duration::from_secs(1)).await;
@@ -48,7 +48,7 @@ fn a_volume_that_changes_its_pool_while_all_goes_wrong_loses_nothing_and_leaves_
             let mut volume = rig.open().await;
             for step in 0..60 {
                 if rig.dice.below(6) == 0 {
-                    rig.store.set_home(PoolId(1 + rig.dice.below(3) as u32));
+                    rig.store.set_target_pool(PoolId(1 + rig.dice.below(3) as u32));
                 }
                 volume = rig.step(volume, step, seed).await;
             }
@@ -71,7 +71,7 @@ fn what_a_snapshot_needs_keeps_a_volume_in_its_old_pool() {
         let write = |value: u8| volume.write(0, Buf::copied(&vec![value; 64 * BLOCK_BYTES as usize]), false);
         write(1).await.expect("a write");
         let pin = volume.pin().await.expect("a snapshot");
-        rig.store.set_home(PoolId(2));
+        rig.store.set_target_pool(PoolId(2));
         write(2).await.expect("a write");
         volume.checkpoint().await.expect("a checkpoint");
         let early = env.timeout(Duration::from_secs(120), volume.settled(1)).await;
@@ -93,12 +93,12 @@ fn where_room_is_short_a_volume_moves_only_to_where_it_takes_less_of_it() {
         volume.checkpoint().await.expect("a checkpoint");
         rig.store.set_space_limit(rig.store.used() + rig.store.used() / 100);
         assert!(rig.store.pool_space().await.shortage > 0.0, "the pool needs room");
-        rig.store.set_home(PoolId(2));
+        rig.store.set_target_pool(PoolId(2));
         settle(&rig, &volume).await;
         rig.store.set_space_limit(rig.store.used() + rig.store.used() / 100);
-        rig.store.set_home(PoolId(1));
+        rig.store.set_target_pool(PoolId(1));
         let before = volume.status().counters.checkpoints;
-        let settled = env.timeout(Duration::from_secs(3600), volume.settled(rig.store.home().change)).await;
+        let settled = env.timeout(Duration::from_secs(3600), volume.settled(rig.store.target_pool().change)).await;
         assert_eq!(settled, None, "there is no room for it");
         let checkpoints = volume.status().counters.checkpoints - before;
         assert!(checkpoints < 20, "{checkpoints} checkpoints in an hour for nothing");

@@ -80,7 +80,7 @@ fn a_move_to_another_pool_goes_on_soon_wherever_silence_meets_it() {
     in_jumping_time(async |env| {
         for millis in (0..120).step_by(3) {
             let (rig, volume) = full_volume(&env).await;
-            rig.store.set_home(PoolId(2));
+            rig.store.set_target_pool(PoolId(2));
             env.sleep(Duration::from_millis(millis)).await;
             be_silent(&rig, Duration::from_millis(300)).await;
             let is_copied = async {
@@ -90,7 +90,7 @@ fn a_move_to_another_pool_goes_on_soon_wherever_silence_meets_it() {
             };
             let copied = env.timeout(Duration::from_secs(20), is_copied).await;
             assert!(copied.is_some(), "silence after {millis} ms: {:?}", volume.status());
-            let settled = env.timeout(Duration::from_secs(120), volume.settled(rig.store.home().change)).await;
+            let settled = env.timeout(Duration::from_secs(120), volume.settled(rig.store.target_pool().change)).await;
             assert_eq!(settled, Some(true), "silence after {millis} ms: {:?}", volume.status());
             volume.close().await.expect("a clean hand-over");
         }

@@ -6,7 +6,7 @@
 use super::Kind::{Bytes, Choice, Count, Flag, Percent, Pool, Rate, Seconds};
 use super::{Definition, Scope, Tag};
 use crate::format::{
-    ABSENCE_SINCE, COMPRESSION_SINCE, GIVE_UP_SINCE, HOMES_SINCE, LIMITS_SINCE, POLICIES_SINCE, PRIORITY_SINCE,
+    ABSENCE_SINCE, COMPRESSION_SINCE, GIVE_UP_SINCE, LIMITS_SINCE, POLICIES_SINCE, POOL_CHANGES_SINCE, PRIORITY_SINCE,
     REBUILD_RESERVE_SINCE, RECORDS_SINCE, RESERVATIONS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE, SPACE_SINCE,
 };
 
@@ -50,9 +50,9 @@ options! {
     /// How long a volume can accumulate unused allowance to spend in a burst. Requires a limit.
     BURST = 8, "burst", Policy, Seconds { max: 3600 }, Some(0), POLICIES_SINCE;
     /// Pool for the volumes that have the policy assigned directly. They move there online.
-    POOL = 9, "pool", Policy, Pool, None, HOMES_SINCE;
+    POOL = 9, "pool", Policy, Pool, None, POOL_CHANGES_SINCE;
     /// When writes are acknowledged: once all journal replicas have them, or once they are durable.
-    ACK = 10, "ack", Policy, Choice(&["replicated", "persisted"]), None, HOMES_SINCE;
+    ACK = 10, "ack", Policy, Choice(&["replicated", "persisted"]), None, POOL_CHANGES_SINCE;
     /// IOPS reserved for each volume. See `xsan policy reservable`.
     MIN_IOPS = 11, "min-iops", Policy, Count { min: 1 }, None, RESERVATIONS_SINCE;
     /// Compress new data. Incompressible data is stored uncompressed.

@@ -2,7 +2,7 @@
 //! whenever nothing is under way, and arrives after finitely many (each step brings the voters nearer to the same goal).
 //!
 //! A node that is only away keeps its vote: it comes back, and moving votes at every restart would be worse than one vote
-//! missing for a while. A node loses its vote when its devices were set aside, when it is being emptied or was removed,
+//! missing for a while. A node loses its vote when its devices were marked out automatically, when it is being emptied or was removed,
 //! and when it has joined again under a new replica. The vote goes to its successor, in one change, once that has caught up.
 //! Until then its vote stands, though perhaps nobody casts it: fewer voters
 //! would outlive fewer losses at the very time when one was just lost. Only the number of hosts that are to stay says how many
@@ -23,9 +23,9 @@ pub const VOTERS_MAX: usize = 5;
 pub enum Standing {
     /// May vote.
     Good,
-    /// May go on voting, and is not chosen anew: its node is away, or it has not caught up.
+    /// May go on voting, and is not chosen anew: its node is offline, or it has not caught up.
     Offline,
-    /// Votes until another can: its node is down or its replica silent, and its devices were set aside. It may still come back.
+    /// Votes until another can: its node is down or its replica silent, and its devices were marked out automatically. It may still come back.
     Lost,
     /// Must not vote: its node is being emptied, or is the witness of a single host.
     Leaving,
@@ -115,8 +115,7 @@ impl Input {
 /// Whether nobody waits for a node's devices any more (docs/design/disks.md#marking-out).
 fn is_marked_out(state: &MetaState, node: NodeId) -> bool {
     let devices = || state.devices.iter().filter(|(_, device)| device.node == node);
-    devices().any(|(id, _)| state.set_aside.contains(id))
-        && devices().all(|(_, device)| device.state != DeviceState::In)
+    devices().any(|(id, _)| state.auto_out.contains(id)) && devices().all(|(_, device)| device.state != DeviceState::In)
 }
 
 fn domain(state: &MetaState, id: NodeId, node: Option<&Node>) -> [String; 3] {

@@ -2,7 +2,7 @@
 
 use crate::support::{VOLUME, ask, change, checkpoint, create_pool, create_volume, name, state_after, whole_cluster};
 use raft_meta::options::{ENCRYPT, POLICY_ENCRYPT, POOL, POOL_ENCRYPT, Tag, Target};
-use raft_meta::{Command, HomeCommand, MetaError, MetaState, PinId, PolicyCommand, Snapshot, SnapshotCommand, Terms};
+use raft_meta::{Command, MetaError, MetaState, PinId, PolicyCommand, PoolCommand, Snapshot, SnapshotCommand, Terms};
 use xsan_types::{PoolId, RegisterChange, VolumeId};
 
 const SECOND: VolumeId = VolumeId(2);
@@ -26,7 +26,7 @@ fn a_volume_is_marked_by_the_command_that_completes_the_requirement_in_any_order
         vec![set(Target::Pool(PoolId(1)), POOL_ENCRYPT, Some(1))],
         vec![set(safe.clone(), POLICY_ENCRYPT, Some(1)), of_volume.clone()],
         vec![set(safe.clone(), POLICY_ENCRYPT, Some(1)), PolicyCommand::OfPool { pool: PoolId(1), policy }.into()],
-        vec![other_encrypts.clone(), HomeCommand::Change { volume: VOLUME, pool: PoolId(2) }.into()],
+        vec![other_encrypts.clone(), PoolCommand::Change { volume: VOLUME, pool: PoolId(2) }.into()],
         vec![other_encrypts, of_volume, set(safe, POOL, Some(2))],
     ];
     for mut commands in requirements {
@@ -57,7 +57,7 @@ fn a_volume_stays_encrypted_and_its_clones_are_encrypted_too() {
     assert!(state.is_converting(VOLUME) && state.encrypts(SECOND) && !state.is_converting(SECOND));
 
     ask(&mut state, set(Target::Pool(PoolId(1)), POOL_ENCRYPT, None)).unwrap();
-    ask(&mut state, HomeCommand::Change { volume: VOLUME, pool: PoolId(2) }).unwrap();
+    ask(&mut state, PoolCommand::Change { volume: VOLUME, pool: PoolId(2) }).unwrap();
     assert_eq!(ask(&mut state, set(Target::Volume(VOLUME), ENCRYPT, None)), Err(MetaError::StaysEncrypted));
     let clone = SnapshotCommand::Clone { volume: VOLUME, snapshot: name("s"), name: name("clone") };
     ask(&mut state, Command::Snapshot(clone)).unwrap();

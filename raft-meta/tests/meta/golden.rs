@@ -4,7 +4,7 @@
 //! changed layout needs a new version and new files beside the old ones; `XSAN_GOLDEN=write` makes the files of the newest.
 #![allow(clippy::disallowed_methods, reason = "writes its own golden files on demand")]
 
-use crate::homes::{home_commands, served_volumes};
+use crate::pool_changes::{pool_commands, served_volumes};
 use crate::snapshots::{pinned, snapshot_commands};
 use crate::support::{
     VOLUME, change, checkpoint, create_pool, create_volume, device, name, nodes, segment, set, state_after,
@@ -316,7 +316,7 @@ fn absence_commands() -> Vec<Command> {
     ];
     // Nothing of this changes the map.
     let epoch = state_after(&with_two_pools()).epoch;
-    commands.into_iter().chain([Command::SetAside { devices: [device(2)].into(), epoch }]).collect()
+    commands.into_iter().chain([Command::AutoOut { devices: [device(2)].into(), epoch }]).collect()
 }
 
 fn with_two_pools() -> Vec<Command> {
@@ -340,7 +340,7 @@ fn a_snapshot_of_version_7_is_read_and_still_written_alike() {
         (Some(600), None)
     );
     assert_eq!(state.maintenance(NodeId(3)).map(|time| time.as_secs()), Some(1800));
-    assert!(state.set_aside.iter().eq([&device(2)]));
+    assert!(state.auto_out.iter().eq([&device(2)]));
     assert_eq!((state.is_paused(Job::Scrub), state.is_paused(Job::Moves)), (true, false));
 }
 
@@ -454,7 +454,7 @@ fn a_snapshot_of_version_11_is_read_and_still_written_alike() {
 }
 
 fn snapshot_with_leaving() -> Vec<u8> {
-    let mut commands = [served_volumes(), home_commands().into_iter().map(Command::Home).collect()].concat();
+    let mut commands = [served_volumes(), pool_commands().into_iter().map(Command::Pool).collect()].concat();
     let terms = [(Term::Pool, 2), (Term::Ack, 1)].into();
     commands.push(PolicyCommand::Create { name: name("safe"), terms }.into());
     format::encode_snapshot(&state_after(&commands), commands.len() as u64)
@@ -561,7 +561,7 @@ fn commands_about_reservations_are_read_and_still_written_alike() {
 
 #[test]
 fn commands_about_homes_are_read_and_still_written_alike() {
-    let commands = || home_commands().into_iter().map(Command::Home).collect::<Vec<_>>();
+    let commands = || pool_commands().into_iter().map(Command::Pool).collect::<Vec<_>>();
     assert_commands("home-commands-v1.bin", &commands());
 }
 

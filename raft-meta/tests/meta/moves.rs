@@ -42,7 +42,7 @@ impl Cluster {
     }
 
     fn mark_out(&mut self, number: u32) {
-        self.apply(&Command::SetAside { devices: [device(number)].into(), epoch: self.0.epoch });
+        self.apply(&Command::AutoOut { devices: [device(number)].into(), epoch: self.0.epoch });
     }
 
     fn mark_in(&mut self, number: u32) {

@@ -1,8 +1,8 @@
 //! Policies: who has one is held to it, and it stays as long as somebody has it.
 
-use crate::homes::served_volumes;
+use crate::pool_changes::served_volumes;
 use crate::support::{VOLUME, ask, create_volume, name, state_after, whole_cluster};
-use raft_meta::{AckPolicy, Command, HomeCommand, MetaError, MetaState, PolicyCommand, Term, TrashCommand};
+use raft_meta::{AckPolicy, Command, MetaError, MetaState, PolicyCommand, PoolCommand, Term, TrashCommand};
 use xsan_types::{PoolId, VolumeId};
 
 const OTHER: VolumeId = VolumeId(2);
@@ -36,13 +36,13 @@ fn volumes_follow_their_policies_to_other_pools_and_acknowledgements() {
     let steps = state.policy_steps();
     let persist = |volume| Command::SetVolumePolicy { volume, ack: AckPolicy::Persisted };
     // The other one has it from its pool, which says nothing about where it is.
-    let moves = HomeCommand::Change { volume: VOLUME, pool: PoolId(2) };
+    let moves = PoolCommand::Change { volume: VOLUME, pool: PoolId(2) };
     assert_eq!(steps, [moves.into(), persist(VOLUME), persist(OTHER)]);
     steps.iter().for_each(|step| drop(state.apply(step).expect("a step")));
     assert_eq!(state.policy_steps(), [], "all are as they should be");
     assert_eq!(state.apply(&Command::DeletePool { pool: PoolId(3) }).map(drop), Ok(()));
     ask(&mut state, PolicyCommand::Change { name: name("safe"), terms: [(Term::Pool, 1)].into() }).expect("set");
-    assert_eq!(state.policy_steps(), [HomeCommand::Change { volume: VOLUME, pool: PoolId(1) }.into()]);
+    assert_eq!(state.policy_steps(), [PoolCommand::Change { volume: VOLUME, pool: PoolId(1) }.into()]);
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn no_more_is_reserved_than_may_be_whatever_the_command() {
     let refused: [Command; 4] = [
         give(OTHER, Some("gold")).into(),
         reserve(2000).into(),
-        HomeCommand::Change { volume: OTHER, pool: PoolId(2) }.into(),
+        PoolCommand::Change { volume: OTHER, pool: PoolId(2) }.into(),
         Command::CreateVolume { name: name("vm3"), pool: PoolId(2), size: 4096, ack: None },
     ];
     for command in refused {

@@ -389,9 +389,9 @@ fn devices_that_are_set_aside_are_taken_in_again_unless_somebody_said_otherwise(
     state.apply(&create_pool("p", "4+2")).unwrap();
     state.apply(&Command::SetNodeState { node, state: down }).unwrap();
     let (devices, decided) = (BTreeSet::from([device(7)]), state.epoch);
-    let aside = |state: &MetaState| Command::SetAside { devices: [device(7)].into(), epoch: state.epoch };
+    let aside = |state: &MetaState| Command::AutoOut { devices: [device(7)].into(), epoch: state.epoch };
     state.apply(&Command::SetNodeState { node, state: NodeState::Up }).unwrap();
-    refuse(&mut state, &Command::SetAside { devices, epoch: decided }, &MetaError::Outdated);
+    refuse(&mut state, &Command::AutoOut { devices, epoch: decided }, &MetaError::Outdated);
     state.apply(&Command::SetNodeState { node, state: down }).unwrap();
     state.apply(&Command::SetMaintenance { node, seconds: 60 }).unwrap();
     let command = aside(&state);
@@ -402,7 +402,7 @@ fn devices_that_are_set_aside_are_taken_in_again_unless_somebody_said_otherwise(
     assert_eq!(state.maintenance(node), None, "it is over");
 
     state.apply(&Command::SetDeviceState { device: device(7), state: DeviceState::Out }).unwrap();
-    assert!(state.set_aside.is_empty());
+    assert!(state.auto_out.is_empty());
     assert_eq!(state.node(node).unwrap().state, NodeState::Draining, "somebody says that it shall be empty");
     state.apply(&Command::SetDeviceState { device: device(7), state: DeviceState::In }).unwrap();
     assert_eq!(state.node(node).unwrap().state, NodeState::Up);
@@ -413,7 +413,7 @@ fn devices_that_are_set_aside_are_taken_in_again_unless_somebody_said_otherwise(
 fn rebuilt_without_the_seventh(first: &[Command]) -> (MetaState, PgTable) {
     let mut state = state_after(&[&nodes(7), first, &[create_pool("p", "4+2")]].concat());
     let before = state.pools[&PoolId(1)].places().clone();
-    state.apply(&Command::SetAside { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
+    state.apply(&Command::AutoOut { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
     state.apply(&Command::PlanMove { pool: PoolId(1), holes_allowed: false }).unwrap();
     state.apply(&Command::FinishMove { pool: PoolId(1) }).unwrap();
     (state, before)
@@ -443,7 +443,7 @@ fn a_rebuild_turns_back_when_its_device_returns_but_not_without_end() {
     let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::TurnBack { pool }]].concat());
     let before = state.pools[&pool].places().clone();
     let mut go_and_return = |plan: Command| {
-        state.apply(&Command::SetAside { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
+        state.apply(&Command::AutoOut { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
         state.apply(&plan).unwrap();
         assert_eq!(state.turned_back(&state.pools[&pool]), None, "it is away");
         state.apply(&Command::SetDeviceState { device: device(7), state: DeviceState::In }).unwrap();
@@ -467,7 +467,7 @@ fn what_is_on_its_way_to_a_full_device_goes_to_a_new_one_which_gets_its_share_af
     let positions =
         |state: &MetaState, device| state.pools[&pool].places().positions_of(device).collect::<BTreeSet<_>>();
     let own = positions(&state, full);
-    state.apply(&Command::SetAside { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
+    state.apply(&Command::AutoOut { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
     state.apply(&Command::PlanMove { pool, holes_allowed: false }).unwrap();
     let coming = &positions(&state, full) - &own;
     state.apply(&Command::AddDevice { device: new, node: NodeId(1), capacity: 1 << 40 }).unwrap();
@@ -483,7 +483,7 @@ fn what_is_on_its_way_to_a_full_device_goes_to_a_new_one_which_gets_its_share_af
 fn a_move_is_diverted_eight_times_at_most() {
     let pool = PoolId(1);
     let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::TurnBack { pool }]].concat());
-    state.apply(&Command::SetAside { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
+    state.apply(&Command::AutoOut { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
     state.apply(&Command::PlanMove { pool, holes_allowed: false }).unwrap();
     let mut relieves = |new| {
         // One for each of the six hosts in turn. Small ones: each takes little, and leaves some for the next.

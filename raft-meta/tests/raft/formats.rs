@@ -17,7 +17,7 @@ use raft_meta::raft::{
     Configuration, LogEntry, Machine, Member, Message, MessageError, Origin, Payload, ReplicaId, Role, Step,
 };
 use raft_meta::{
-    AckPolicy, Command, FormatError, HomeCommand, MetaState, Name, NodeState, Outcome, PolicyCommand, Schedule,
+    AckPolicy, Command, FormatError, MetaState, Name, NodeState, Outcome, PolicyCommand, PoolCommand, Schedule,
     SnapshotCommand, Term, Tier, TrashCommand, format,
 };
 use std::collections::BTreeMap;
@@ -231,7 +231,7 @@ fn machine_with_absences() -> Machine {
     let mut machine = machine_with_limits();
     let state = Arc::make_mut(&mut machine.state);
     state.apply(&Command::SetRebuildAfter { pool: PoolId(1), seconds: 600 }).unwrap();
-    state.apply(&Command::SetAside { devices: [DeviceId(7)].into(), epoch: state.epoch }).unwrap();
+    state.apply(&Command::AutoOut { devices: [DeviceId(7)].into(), epoch: state.epoch }).unwrap();
     machine
 }
 
@@ -340,7 +340,7 @@ fn machine_with_leaving() -> Machine {
     let Ok(Outcome::Volume(volume)) = state.apply(&create) else { panic!("a volume is made") };
     let (generation, token, change) = (Generation(0), ChangeToken(1), RegisterChange::Take);
     state.apply(&Command::ChangeRegister { volume, generation, version: 0, token, change }).unwrap();
-    state.apply(&HomeCommand::Change { volume, pool }.into()).unwrap();
+    state.apply(&PoolCommand::Change { volume, pool }.into()).unwrap();
     machine
 }
 
@@ -398,7 +398,7 @@ fn a_snapshot_of_version_16_is_read_and_still_written_alike() {
     let state = Arc::make_mut(&mut machine.state);
     state.apply(&Command::RememberPositions).unwrap();
     let device = state.pools[&PoolId(1)].places().positions[0][0].expect("no hole");
-    state.apply(&Command::SetAside { devices: [device].into(), epoch: state.epoch }).unwrap();
+    state.apply(&Command::AutoOut { devices: [device].into(), epoch: state.epoch }).unwrap();
     assert!(state.has_former_positions(PoolId(1), device));
     let bytes = golden("raft-snapshot-v16.bin", || encode_raft_snapshot(&machine));
     assert_eq!(decode_raft_snapshot(&bytes).unwrap(), machine);

@@ -282,7 +282,7 @@ fn a_silent_replica_on_a_running_node_is_lost_once_its_devices_are_set_aside() {
     state.apply(&Command::AddNode { name, host, rack: None, zone: None }).unwrap();
     state.apply(&Command::SetNodeState { node, state: NodeState::Up }).unwrap();
     state.apply(&Command::AddDevice { device, node, capacity: 1 << 40 }).unwrap();
-    state.apply(&Command::SetAside { devices: [device].into(), epoch: state.epoch }).unwrap();
+    state.apply(&Command::AutoOut { devices: [device].into(), epoch: state.epoch }).unwrap();
     let mut machine = Machine::new(state);
     machine.members.insert(ReplicaId(1), Member { node, since: 1 });
     let standing = |is_current| Input::new(&machine, ReplicaId(2), &|_| is_current).members[0].standing;

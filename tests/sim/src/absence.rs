@@ -171,7 +171,7 @@ impl Planner {
     async fn hold_up_rebuild(&mut self, gone: &Host) -> Option<usize> {
         let world = self.world.clone();
         let view = || world.meta.link().view();
-        if !self.comes_about("no rebuild begins", || view().set_aside.contains(&gone.device())).await {
+        if !self.comes_about("no rebuild begins", || view().auto_out.contains(&gone.device())).await {
             return None;
         }
         world.is_planned(|| world.positions_of(gone).is_empty()).await;

@@ -25,7 +25,7 @@ pub struct Bucket {
     env: Env,
     objects: Mutex<BTreeMap<String, Vec<u8>>>,
     dice: Mutex<Dice>,
-    is_away: AtomicBool,
+    is_offline: AtomicBool,
     /// It answers, but finds no segment.
     denies: AtomicBool,
     /// Nothing goes wrong any more.
@@ -42,7 +42,7 @@ impl Bucket {
             env: env.clone(),
             objects: Mutex::default(),
             dice: Mutex::new(dice),
-            is_away: AtomicBool::new(false),
+            is_offline: AtomicBool::new(false),
             denies: AtomicBool::new(false),
             is_kind: AtomicBool::new(false),
             forgets: canary == Canary::BucketForgets,
@@ -57,7 +57,7 @@ impl Bucket {
 
     /// Whether it is away or denies its objects, so that reads of cold data wait.
     pub fn is_failing(&self) -> bool {
-        self.is_away.load(Ordering::Relaxed) || self.denies.load(Ordering::Relaxed)
+        self.is_offline.load(Ordering::Relaxed) || self.denies.load(Ordering::Relaxed)
     }
 
     fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
@@ -80,7 +80,7 @@ impl Bucket {
         };
         Box::pin(async move {
             self.env.sleep(Duration::from_micros(micros)).await;
-            let fails = self.is_away.load(Ordering::Relaxed) || self.chance(20);
+            let fails = self.is_offline.load(Ordering::Relaxed) || self.chance(20);
             // An error says nothing about whether it was done.
             let done = (!fails || self.chance(500)).then(|| act(self));
             match done {
@@ -157,7 +157,7 @@ pub async fn run(world: Arc<World>, mut dice: Dice) {
         world.env.sleep(Duration::from_micros(dice.skewed(10_000_000))).await;
         if dice.chance(300) {
             let micros = dice.skewed(8_000_000);
-            let fault = if micros.is_multiple_of(2) { &world.bucket.is_away } else { &world.bucket.denies };
+            let fault = if micros.is_multiple_of(2) { &world.bucket.is_offline } else { &world.bucket.denies };
             fault.store(true, Ordering::Relaxed);
             world.env.sleep(Duration::from_micros(micros)).await;
             fault.store(false, Ordering::Relaxed);

@@ -3,7 +3,7 @@
 
 use crate::executor::Dice;
 use crate::world::World;
-use raft_meta::{Consensus, HomeCommand};
+use raft_meta::{Consensus, PoolCommand};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub async fn run(world: Arc<World>, mut dice: Dice) {
         let volume = volumes[dice.below(volumes.len() as u64) as usize];
         let pool = world.pools[dice.below(world.pools.len() as u64) as usize];
         world.executor.note(|| format!("{} goes to pool {pool}", volume.name));
-        let change = HomeCommand::Change { volume: volume.id, pool };
+        let change = PoolCommand::Change { volume: volume.id, pool };
         if let Err(error) = world.meta.link().propose(change.into()).await {
             world.executor.note(|| format!("nobody knows whether {} does: {error}", volume.name));
         }

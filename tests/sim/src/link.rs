@@ -30,7 +30,7 @@ use xsan_types::{
 };
 use xsan_wire::node::{
     AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
-    PutShard, Room, ShardInfo,
+    PutShard, ShardInfo, SpaceClass,
 };
 
 /// How calls fare, in thousandths; changed by the planner while the run goes on.
@@ -329,7 +329,14 @@ impl NodeApi for NodeLink {
         request.manifest.iter().for_each(|sealed| self.liar.notes_in_manifest(sealed.name));
         self.call("create_member", |node| node.create_member(request))
     }
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64> {
+    fn append(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        room: SpaceClass,
+    ) -> NodeResult<u64> {
         let answer = self.append_with(member, segment, offset, data, AppendMode { room, flush: false });
         Box::pin(answer.map(|answer| Ok(answer?.length)))
     }
@@ -461,7 +468,7 @@ impl NodeApi for NodeLink {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: Room,
+        room: SpaceClass,
     ) -> NodeResult<u64> {
         let answer =
             self.append_shard_with(device, incarnation, shard, offset, data, AppendMode { room, flush: false });

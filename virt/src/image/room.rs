@@ -6,7 +6,7 @@ use crate::error::{Error, error};
 use std::time::Duration;
 use tokio::sync::mpsc::{Receiver, Sender};
 use xsan_api::client::Client;
-use xsan_api::{PoolRoom, VolumeInfo};
+use xsan_api::{PoolUsage, VolumeInfo};
 use xsan_env::os::OsRuntime;
 use xsan_types::ErrorKind::NoSpace;
 
@@ -23,7 +23,7 @@ pub async fn spare_bytes(client: &Client, pool: &str) -> Option<u64> {
     spare_in(&client.status().await.ok()?.pool(pool).ok()?.room)
 }
 
-fn spare_in(room: &PoolRoom) -> Option<u64> {
+fn spare_in(room: &PoolUsage) -> Option<u64> {
     // While a disk is silent, only the volumes can tell.
     let counted = || Some(room.live_bytes?.saturating_sub(room.saved_bytes? + room.cold_bytes?) + room.snapshot_bytes?);
     let free = room.free_bytes.or_else(|| Some(room.limit_bytes.or(room.usable_bytes)?.saturating_sub(counted()?)))?;
@@ -78,16 +78,16 @@ mod tests {
 
     #[test]
     fn a_copy_is_bounded_while_a_disk_is_silent() {
-        let silent = PoolRoom {
+        let silent = PoolUsage {
             usable_bytes: Some(1000),
             live_bytes: Some(700),
             saved_bytes: Some(100),
             cold_bytes: Some(200),
             snapshot_bytes: Some(150),
-            ..PoolRoom::default()
+            ..PoolUsage::default()
         };
         assert_eq!(spare_in(&silent), Some(400));
-        assert_eq!(spare_in(&PoolRoom { limit_bytes: Some(580), ..silent.clone() }), Some(0));
-        assert_eq!(spare_in(&PoolRoom { free_bytes: Some(90), ..silent }), Some(40));
+        assert_eq!(spare_in(&PoolUsage { limit_bytes: Some(580), ..silent.clone() }), Some(0));
+        assert_eq!(spare_in(&PoolUsage { free_bytes: Some(90), ..silent }), Some(40));
     }
 }

@@ -15,7 +15,7 @@ const SCRUB_POLL_MAX: Duration = Duration::from_secs(60);
 
 /// A device that is out only because it is offline would come back.
 fn is_leaving(view: &MetaState, device: DeviceId) -> bool {
-    view.devices.get(&device).is_some_and(|it| it.state == DeviceState::Out) && !view.set_aside.contains(&device)
+    view.devices.get(&device).is_some_and(|it| it.state == DeviceState::Out) && !view.auto_out.contains(&device)
 }
 
 /// How the work has ended according to the metadata, if it has.

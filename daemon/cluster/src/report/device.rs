@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use xsan_api::{DeviceIo, DiskKind, Smart};
 use xsan_node::Node;
 use xsan_types::{DeviceId, PoolId, VolumeId};
-use xsan_wire::node::{DeviceStatus, has_room};
+use xsan_wire::node::{DeviceStatus, has_space};
 
 /// A device.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ impl DeviceReport {
 
 /// Whether new data finds no room on a device. (One that is nearly so may hold garbage: cleaning begins there.)
 pub fn is_full(capacity: u64, used: u64) -> bool {
-    capacity > 0 && !has_room(capacity, used)
+    capacity > 0 && !has_space(capacity, used)
 }
 
 pub(super) fn device_report(node: &Node, status: &DeviceStatus) -> DeviceReport {

@@ -144,7 +144,7 @@ pub struct Protection {
     pub is_waiting: bool,
     /// The size of the segments that miss shards and survive no further loss. `None`: it is not known.
     pub single_copy_bytes: Option<u64>,
-    /// See [`xsan_pool::HomeStore::stand_in_bytes`].
+    /// See [`xsan_pool::VolumeStore::stand_in_bytes`].
     pub stand_in_bytes: u64,
 }
 

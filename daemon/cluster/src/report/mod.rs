@@ -143,7 +143,7 @@ pub struct NodeReport {
     pub scrub: Option<ScrubReport>,
     /// Buckets of pools, as it reaches them.
     pub tiers: BTreeMap<PoolId, TierReport>,
-    /// For how many seconds devices are away, if it leads.
+    /// For how many seconds devices are offline, if it leads.
     pub away: BTreeMap<DeviceId, u64>,
     /// Its links to other hosts.
     pub links: LinkReport,

@@ -29,7 +29,7 @@ pub struct Trouble {
 /// By how much a pool has filled. Travels between nodes as JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Growth {
-    /// Bytes of [`crate::capacity::Room::taken_bytes`]; not 0.
+    /// Bytes of [`crate::capacity::PoolCapacity::taken_bytes`]; not 0.
     pub bytes: u64,
     /// Over what time.
     pub seconds: u64,

@@ -238,7 +238,7 @@ pub struct VolumeReport {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_refused: bool,
     /// How far it is if it moves to another pool.
-    pub home_move: Option<HomeMove>,
+    pub home_move: Option<PoolMoveReport>,
     /// Why its requests wait or fail; see [`VolumeReport::waits_for`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub causes: Option<BTreeSet<WaitCause>>,
@@ -302,7 +302,7 @@ pub fn volume_report(status: &VolumeStatus, clients: usize) -> VolumeReport {
     };
     let causes = [
         (WaitCause::NoSpace, status.waits.lacks_journal_space),
-        (WaitCause::Stranded, status.waits.is_stranded),
+        (WaitCause::UnreadableRows, status.waits.has_unreadable_rows),
         (WaitCause::TooFewShards, status.waits.lacks_shards),
     ];
     let causes = causes.into_iter().filter_map(|(cause, holds)| holds.then_some(cause));
@@ -383,7 +383,7 @@ pub struct KeptOut {
 
 /// How far the move of a volume is. Travels between nodes as JSON: fields are added, never changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HomeMove {
+pub struct PoolMoveReport {
     /// Live data that was elsewhere when this host began.
     pub total_bytes: u64,
     /// Of it what is left.

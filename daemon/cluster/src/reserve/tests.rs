@@ -161,9 +161,9 @@ fn a_loss_does_not_lower_the_limit_until_a_second_reserve_fits() {
     let limit_gib = |state: &mut MetaState, gib| checked(state, &[(gib, gib)]).expect("a limit").limit_bytes / GIB;
     assert_eq!(limit_gib(&mut state, 200), 245);
     state.devices.get_mut(&DeviceId(50)).expect("a device").state = DeviceState::Out;
-    state.set_aside.insert(DeviceId(50));
+    state.auto_out.insert(DeviceId(50));
     assert_eq!(limit_gib(&mut state, 10), 245, "the host is offline");
-    state.set_aside.remove(&DeviceId(50));
+    state.auto_out.remove(&DeviceId(50));
     assert_eq!(limit_gib(&mut state, 200), 245, "it was removed");
     assert_eq!(limit_gib(&mut state, 180), 245, "the pool would be nearly full");
     assert_eq!(limit_gib(&mut state, 100), 184);

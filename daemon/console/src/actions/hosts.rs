@@ -72,9 +72,9 @@ async fn drain(cx: &Context) -> Planned<'_> {
         );
         form.callout(Tone::Warning, &text);
     }
-    let stranded = names(&outlook::stranded(&cx.status, &[name]));
-    if !stranded.is_empty() {
-        form.callout(Tone::Warning, &format!("Before you stop the node, migrate the guests of {stranded}."));
+    let interrupted = names(&outlook::interrupted(&cx.status, &[name]));
+    if !interrupted.is_empty() {
+        form.callout(Tone::Warning, &format!("Before you stop the node, migrate the guests of {interrupted}."));
     }
     form.sends(cx.client.drain_node(name, &DrainNode { cancel: false }), format!("node {name} is draining"))
 }

@@ -7,18 +7,20 @@ use xsan_api::text::names;
 use xsan_api::{ClusterStatus, Fate, Outlook};
 
 /// The volumes whose guests would lose their disk with these nodes. Only volumes with a service address fail over.
-pub(crate) fn stranded<'a>(status: &'a ClusterStatus, nodes: &[&str]) -> Vec<&'a str> {
+pub(crate) fn interrupted<'a>(status: &'a ClusterStatus, nodes: &[&str]) -> Vec<&'a str> {
     let volumes = status.volumes.iter().filter(|volume| volume.clients > 0 && volume.address.is_none());
     let volumes = volumes.filter(|volume| volume.node.as_deref().is_some_and(|node| nodes.contains(&node)));
     volumes.map(|volume| volume.name.as_str()).collect()
 }
 
 pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) -> Markup {
-    let stranded = stranded(status, nodes);
+    let interrupted = interrupted(status, nodes);
     let blocking = status.problems.iter().filter(|problem| nodes.iter().any(|node| problem.blocks_restart_of(node)));
     let blocking: Vec<&str> = blocking.map(|problem| problem.message.as_str()).collect();
     let (tone, verdict) = match outlook.survives {
-        Some(true) if !stranded.is_empty() => (Tone::Warning, "all data stays available, but guests are interrupted"),
+        Some(true) if !interrupted.is_empty() => {
+            (Tone::Warning, "all data stays available, but guests are interrupted")
+        }
         Some(true) if !blocking.is_empty() => (Tone::Warning, "all volumes stay available, but a restart would fail"),
         Some(true) if outlook.no_rebuild.is_some() => {
             (Tone::Warning, "all volumes stay available, but their redundancy cannot be restored")
@@ -36,9 +38,9 @@ pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) 
         ("Volumes whose I/O would wait", with_fate(Fate::Waits)),
         (
             "Volumes that would fail over",
-            outlook.moves.iter().map(String::as_str).filter(|name| !stranded.contains(name)).collect(),
+            outlook.moves.iter().map(String::as_str).filter(|name| !interrupted.contains(name)).collect(),
         ),
-        ("Volumes whose guests must be migrated first", stranded),
+        ("Volumes whose guests must be migrated first", interrupted),
     ];
     let body = html! {
         p { strong { "Without " (nodes.join(", ")) ", " (verdict) "." } }

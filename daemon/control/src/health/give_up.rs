@@ -2,7 +2,7 @@
 
 use super::{Seen, serves};
 use crate::headroom::{domains, is_undersized};
-use crate::survival::offline::{names_of_away, offline_devices};
+use crate::survival::offline::{names_of_offline, offline_devices};
 use raft_meta::{MetaState, Pool, Volume};
 use xsan_api::text::counted;
 use xsan_api::{Advice, DeviceInfo, HealthCode, NodeStatus, Problem, command};
@@ -58,7 +58,7 @@ impl Seen<'_> {
     pub(super) fn awaited_by(&self, pool: &str) -> Vec<String> {
         let view = self.view;
         let offline = view.pool_named(pool).into_iter().flat_map(|pool| offline_devices(self.facts, pool));
-        names_of_away(self.facts, &offline.filter(|device| !view.is_given_up(*device)).collect())
+        names_of_offline(self.facts, &offline.filter(|device| !view.is_given_up(*device)).collect())
     }
 
     /// What to add to the advice of bringing hosts and disks back: the commands for those that are destroyed.

@@ -173,7 +173,7 @@ fn of_volumes(code: HealthCode, group: &[&VolumeInfo], message: String, advice: 
     code.problem(subject(group), message, advice).about(ObjectKind::Volume, group.iter().map(|volume| &volume.name))
 }
 
-/// Whether more is away than a pool survives. One without volumes keeps nobody waiting.
+/// Whether more is offline than a pool survives. One without volumes keeps nobody waiting.
 fn is_stalled(pool: &PoolStatus, volumes: &[VolumeInfo]) -> bool {
     pool.needed_back > 0
         && pool.worst_down > pool.tolerates

@@ -95,7 +95,7 @@ pub(super) fn about_offline(problem: Problem, seen: &Seen<'_>, node: &NodeStatus
     problem.about(ObjectKind::Device, &devices).about(ObjectKind::Pool, pools.map(|pool| &pool.name))
 }
 
-/// What becomes of the data of a node, or of its device, while that is away.
+/// What becomes of the data of a node, or of its device, while that is offline.
 pub(super) fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if node.witness && seen.volumes_that_need(node).is_empty() {
         return match seen.view.data_nodes().count() {

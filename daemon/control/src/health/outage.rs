@@ -5,7 +5,7 @@ use super::links::{advice_for, causes};
 use super::{Seen, is_stalled, of_volumes, these};
 use crate::headroom::check_without;
 use crate::survival::links::broken_links;
-use crate::survival::offline::names_of_away;
+use crate::survival::offline::names_of_offline;
 use crate::survival::{AtRisk, Verdict, data_loss};
 use raft_meta::detector::Reason;
 use std::collections::{BTreeMap, BTreeSet};
@@ -222,7 +222,7 @@ pub(super) fn unavailable_volumes(seen: &Seen<'_>, found: &mut Vec<Problem>) {
         }
     }
     for ((_, devices, needed), group) in groups {
-        let names = names_of_away(seen.facts, devices);
+        let names = names_of_offline(seen.facts, devices);
         let other_cause = seen.advice_for_running(&names);
         let which = match needed {
             _ if needed >= names.len() => names.join(", "),

@@ -29,7 +29,7 @@ use pools::{filling, pool_statuses};
 use std::path::Path;
 use volumes::volume_infos;
 use xsan_api::{ClusterStatus, Event, NodeStatus, ProcessCounters, VolumeDetails};
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
 use xsan_cluster::reserve::Usage;
@@ -81,7 +81,7 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
     let survival = assess_for_status(facts, &known);
     let (with_trash, named) = volume_infos(facts, &known, &survival, now_millis, nbd_socket);
     let (volumes, trash) = with_trash.split_at(named);
-    let rooms: Vec<Room> = view.pools.values().map(|pool| Room::of(view, &known, pool)).collect();
+    let rooms: Vec<PoolCapacity> = view.pools.values().map(|pool| PoolCapacity::of(view, &known, pool)).collect();
     let usage = Usage::of(view, &known);
     let pools = pool_statuses(facts, &known, &survival, volumes, trash, &rooms, &usage);
     let filling: Vec<Filling<'_>> =

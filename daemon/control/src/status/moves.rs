@@ -2,15 +2,15 @@
 
 use crate::survival::Survival;
 use crate::survival::offline::{
-    has_too_few_shards, is_away, is_stranded, names_of_away, names_of_nodes, offline_among, offline_devices,
-    opening_waits_for,
+    has_too_few_shards, has_unreadable_rows, is_offline, names_of_nodes, names_of_offline, offline_among,
+    offline_devices, opening_waits_for,
 };
-use lsm_block::volume::STRANDED;
+use lsm_block::volume::UNREADABLE_ROWS;
 use raft_meta::options::{REBUILD_PRIORITY, Target};
 use raft_meta::{Job, MetaState, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_api::{EngineStatus, HealthCode, MoveStatus, command};
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::maps::node_name;
 use xsan_cluster::redundancy::{Condition, Known, lacks_nothing_at};
 use xsan_cluster::report::{BackfillReport, Facts};
@@ -78,8 +78,8 @@ impl Moves<'_> {
         let (facts, view) = (self.facts, &self.facts.view);
         let of_it = |backfill: &&BackfillReport| backfill.pool == pool.id && backfill.device == device;
         let backfill = facts.reports().flat_map(|report| &report.backfills).find(of_it).cloned().unwrap_or_default();
-        let is_away = is_away(facts, device);
-        let ((done_bytes, total_bytes), rate) = match is_away {
+        let is_offline = is_offline(facts, device);
+        let ((done_bytes, total_bytes), rate) = match is_offline {
             // Volumes do not report their index by pool.
             true if view.data_pool(pool.id).is_some() => ((0, 0), 0),
             true => (rebuilt_bytes(facts, pool, device), rebuild_rate(facts, pool)),
@@ -87,14 +87,14 @@ impl Moves<'_> {
         };
         let left_bytes = total_bytes.saturating_sub(done_bytes);
         // A device that is in keeps its other positions: the cluster still depends on it.
-        let is_rebuilt = is_away && view.devices.get(&device).is_none_or(|record| record.state == DeviceState::Out);
+        let is_rebuilt = is_offline && view.devices.get(&device).is_none_or(|record| record.state == DeviceState::Out);
         let full = self.full_destination(pool, device, left_bytes);
         let lacks_room = full.is_some();
         // Other volumes are rebuilt meanwhile, but the end cannot be predicted.
         let blocker = is_rebuilt.then(|| self.blocking_volume(pool, device)).flatten();
         let has_end = blocker.is_none();
-        let slowest_target = backfill.eta_seconds.filter(|_| !is_away).unwrap_or(0);
-        let wait = match (is_away, is_rebuilt) {
+        let slowest_target = backfill.eta_seconds.filter(|_| !is_offline).unwrap_or(0);
+        let wait = match (is_offline, is_rebuilt) {
             (false, _) => self.of_backfill(pool, backfill, full),
             (true, false) => {
                 let reason = "the device is offline and is still needed".to_owned();
@@ -169,7 +169,7 @@ impl Moves<'_> {
             _ => HealthCode::NODE_DOWN.as_str(),
         };
         let codes = Vec::from_iter(BTreeSet::from_iter(devices.iter().map(code))).join(" and ");
-        let names = names_of_away(self.facts, devices).join(", ");
+        let names = names_of_offline(self.facts, devices).join(", ");
         (!devices.is_empty())
             .then(|| format!("bring {names} back online; if that is not possible, follow the advice for {codes}"))
     }
@@ -178,7 +178,7 @@ impl Moves<'_> {
         let places = &self.facts.view.new_places_of(pool, device) & &offline_devices(self.facts, pool);
         // A destination that was given up is replaced by the next plan, or else stays empty.
         let remedy = self.bring_back(&places)?;
-        let (names, unconfirmed) = (names_of_away(self.facts, &places).join(", "), " (it must confirm its shards)");
+        let (names, unconfirmed) = (names_of_offline(self.facts, &places).join(", "), " (it must confirm its shards)");
         let reason = format!("the destination is offline: {names}{}", if left_bytes == 0 { unconfirmed } else { "" });
         Some(Wait { reason, remedy: Some(remedy) })
     }
@@ -200,8 +200,10 @@ impl Moves<'_> {
             bytes => format!(" (about {} more is needed)", format_bytes(bytes)),
         };
         let reason = format!("the destination is full: {}{missing}", full.join(", "));
-        let remedy = match is_away(self.facts, device) && !self.facts.view.is_given_up(device) {
-            true => format!("bring {} back online, {ADD_SPACE}", names_of_away(self.facts, &[device].into()).concat()),
+        let remedy = match is_offline(self.facts, device) && !self.facts.view.is_given_up(device) {
+            true => {
+                format!("bring {} back online, {ADD_SPACE}", names_of_offline(self.facts, &[device].into()).concat())
+            }
             false => ADD_SPACE.to_owned(),
         };
         let first = if awaits_cleaning { "wait for cleaning; if no progress is made, " } else { "" };
@@ -213,7 +215,7 @@ impl Moves<'_> {
         let (view, known) = (&self.facts.view, self.known);
         Limit::of(view, pool.id).is_some() && {
             let usage = Usage::of(view, known);
-            usage.is_complete && usage.needed_bytes(pool) <= Room::of(view, known, pool).budget.limit_bytes
+            usage.is_complete && usage.needed_bytes(pool) <= PoolCapacity::of(view, known, pool).budget.limit_bytes
         }
     }
 
@@ -248,11 +250,14 @@ impl Moves<'_> {
             return wait(format!("a cluster recovery keeps volume {name} closed"), Some(remedy));
         }
         if let Some(needed) = self.survival.needed_by(volume.id) {
-            let names = names_of_away(facts, needed).join(", ");
+            let names = names_of_offline(facts, needed).join(", ");
             return wait(format!("volume {name} needs {names}"), self.bring_back(needed));
         }
-        if is_stranded(facts, volume.id) {
-            return wait(format!("volume {name}: {STRANDED}"), Some("follow the advice for VOLUME_WAITS".to_owned()));
+        if has_unreadable_rows(facts, volume.id) {
+            return wait(
+                format!("volume {name}: {UNREADABLE_ROWS}"),
+                Some("follow the advice for VOLUME_WAITS".to_owned()),
+            );
         }
         if self.known.is_served(volume) {
             return None;
@@ -289,13 +294,13 @@ fn only_losses_are_left(facts: &Facts, known: &Known<'_>, pool: &Pool) -> bool {
         && repairing(facts, pool).all(|engine| engine.segments_lost >= engine.segments_with_holes)
 }
 
-/// Bytes a second that are rebuilt for each device of a pool that is away: they go on side by side.
+/// Bytes a second that are rebuilt for each device of a pool that is offline: they go on side by side.
 fn rebuild_rate(facts: &Facts, pool: &Pool) -> u64 {
-    let devices = facts.view.devices_to_empty(pool).into_iter().filter(|device| is_away(facts, *device)).count();
+    let devices = facts.view.devices_to_empty(pool).into_iter().filter(|device| is_offline(facts, *device)).count();
     repairing(facts, pool).map(|engine| engine.repair_rate).sum::<u64>() / (pool.scheme.k() * devices.max(1)) as u64
 }
 
-/// How much the others have of what leaves a device that is away, and how much that is, about: data is spread evenly.
+/// How much the others have of what leaves a device that is offline, and how much that is, about: data is spread evenly.
 fn rebuilt_bytes(facts: &Facts, pool: &Pool, device: DeviceId) -> (u64, u64) {
     let mut known = Known::new(&facts.view, facts.reports());
     // What was found before its data got new places says nothing of those.

@@ -66,7 +66,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
     }
 }
 
-/// What becomes of data that is away.
+/// What becomes of data that is offline.
 pub(super) fn add_rebuilds(facts: &Facts, nodes: &mut [NodeStatus]) {
     let mut away: BTreeMap<DeviceId, Duration> = BTreeMap::new();
     for (&device, &seconds) in facts.reports().flat_map(|report| &report.away) {

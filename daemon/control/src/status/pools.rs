@@ -2,12 +2,12 @@
 
 use crate::health::Filling;
 use crate::survival::Survival;
-use crate::survival::offline::{has_too_few_shards, names_of_away, needs_redundancy, offline_devices};
+use crate::survival::offline::{has_too_few_shards, names_of_offline, needs_redundancy, offline_devices};
 use std::collections::BTreeSet;
 use xsan_api::text::counted;
-use xsan_api::{PoolRoom, PoolStatus, VolumeInfo};
+use xsan_api::{PoolStatus, PoolUsage, VolumeInfo};
 use xsan_cluster::budget::Fit;
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::{Known, most_of_a_group};
 use xsan_cluster::report::{Facts, Growth};
 use xsan_cluster::reservations::Reservations;
@@ -24,13 +24,13 @@ pub(super) fn growth(facts: &Facts, pool: &raft_meta::Pool) -> Option<Growth> {
 const LARGE_WRITE_BYTES: u64 = 4 << 20;
 
 /// Whether needed data certainly leaves no free space. The margin above the usable bytes may still admit small writes.
-fn is_used_up(Room { usable_bytes, budget, .. }: &Room) -> bool {
+fn is_used_up(PoolCapacity { usable_bytes, budget, .. }: &PoolCapacity) -> bool {
     let refuses = budget.fit(LARGE_WRITE_BYTES.min(usable_bytes / 50)) == Fit::Full;
     *usable_bytes > 0 && (refuses || budget.least_bytes >= *usable_bytes)
 }
 
 /// Whether needed data has reached the limit, or new data fits into no placement group and cleaning is known not to help.
-fn is_full(facts: &Facts, pool: &raft_meta::Pool, room: &Room) -> bool {
+fn is_full(facts: &Facts, pool: &raft_meta::Pool, room: &PoolCapacity) -> bool {
     if is_used_up(room) {
         return true;
     }
@@ -51,13 +51,13 @@ const TEMPORARY_DIVISOR: u64 = 16;
 
 /// What is taken of a pool, without the side effects of overwrites: journals, the cleaner's copies, and unevenly filled devices.
 /// The allowance for them is bounded, so that devices that fill up for another reason are reported.
-fn lasting_bytes(room: &Room, needed_bytes: u64, garbage_bytes: u64) -> u64 {
+fn lasting_bytes(room: &PoolCapacity, needed_bytes: u64, garbage_bytes: u64) -> u64 {
     let unclassified = room.volumes.map_or(0, |space| space.unclassified_stored_bytes());
     let temporary = garbage_bytes.min(unclassified + room.usable_bytes / TEMPORARY_DIVISOR);
     room.taken_bytes().saturating_sub(temporary).max(needed_bytes.min(room.taken_bytes()))
 }
 
-pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room, usage: &Usage) -> Filling<'a> {
+pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &PoolCapacity, usage: &Usage) -> Filling<'a> {
     let (is_full, needed_bytes) = (is_full(facts, pool, room), usage.needed_bytes(pool));
     let is_known = usage.is_complete && room.all_answer && !is_full;
     let garbage_bytes = if is_known { usage.stored_bytes(pool).saturating_sub(needed_bytes) } else { 0 };
@@ -85,10 +85,15 @@ pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room,
     }
 }
 
-fn pool_room(pool: &raft_meta::Pool, room: &Room, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> PoolRoom {
+fn pool_usage(
+    pool: &raft_meta::Pool,
+    room: &PoolCapacity,
+    volumes: &[&VolumeInfo],
+    trash_bytes: Option<u64>,
+) -> PoolUsage {
     let volume_bytes = volumes.iter().map(|volume| volume.size).sum::<u64>();
     let filled_bytes = (room.usable_bytes / pool.scheme.k() as u64).saturating_mul(pool.scheme.width() as u64);
-    PoolRoom {
+    PoolUsage {
         raw_bytes: Some(room.raw_bytes),
         reserved_bytes: Some(room.reserved_bytes),
         unusable_bytes: Some(room.raw_bytes.saturating_sub(room.reserved_bytes).saturating_sub(filled_bytes)),
@@ -103,21 +108,21 @@ fn pool_room(pool: &raft_meta::Pool, room: &Room, volumes: &[&VolumeInfo], trash
         free_bytes: room.all_answer.then_some(room.free_bytes),
         volume_bytes: Some(volume_bytes),
         committed_percent: volume_bytes.saturating_mul(100).checked_div(room.usable_bytes),
-        ..PoolRoom::default()
+        ..PoolUsage::default()
     }
 }
 
 /// Adds the figures about the space for a rebuild.
 fn with_rebuild_space(
-    room: PoolRoom,
+    room: PoolUsage,
     facts: &Facts,
     known: &Known<'_>,
     pool: &raft_meta::Pool,
     usage: &Usage,
-) -> PoolRoom {
+) -> PoolUsage {
     if facts.view.data_pool(pool.id).is_some() {
         // Volumes do not report their index by pool.
-        return PoolRoom { live_bytes: None, garbage_bytes: None, snapshot_bytes: None, ..room };
+        return PoolUsage { live_bytes: None, garbage_bytes: None, snapshot_bytes: None, ..room };
     }
     let (space, limit) = (RebuildSpace::of(&facts.view, known, pool), Limit::of(&facts.view, pool.id));
     // A rebuild copies garbage too, and only a limit makes the cleaner remove it in time.
@@ -126,7 +131,7 @@ fn with_rebuild_space(
     // Guests are refused by the record, which lags behind the usage.
     let allowed = limit
         .map(|limit| if limit.free_bytes == 0 { 0 } else { without_overhead(limit.limit_bytes).saturating_sub(used) });
-    PoolRoom {
+    PoolUsage {
         free_bytes: room.free_bytes.map(|free| free.min(allowed.unwrap_or(u64::MAX))),
         rebuild_covers: space.map(|space| space.covers),
         rebuildable_bytes: space.map(|space| space.usable_bytes()),
@@ -143,18 +148,18 @@ pub(super) fn pool_statuses(
     survival: &Survival,
     volumes: &[VolumeInfo],
     trash: &[VolumeInfo],
-    rooms: &[Room],
+    rooms: &[PoolCapacity],
     usage: &Usage,
 ) -> Vec<PoolStatus> {
     let view = &facts.view;
     let reservations = Reservations::of(view);
-    let status = |(pool, room): (&raft_meta::Pool, &Room)| {
+    let status = |(pool, room): (&raft_meta::Pool, &PoolCapacity)| {
         let (away, verdict) = (offline_devices(facts, pool), survival.pools.get(&pool.id).cloned().unwrap_or_default());
         let has_losses = view
             .volumes_in(pool.id)
             .any(|volume| has_too_few_shards(facts, known, volume) && needs_redundancy(view, known, volume));
-        let waits_for = names_of_away(facts, &verdict.waits_for);
-        let names = names_of_away(facts, &away);
+        let waits_for = names_of_offline(facts, &verdict.waits_for);
+        let names = names_of_offline(facts, &away);
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
         let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
         let (classes, owner) = (view.classes_of(pool.id), view.data_pool(pool.id).and_then(|id| view.pools.get(&id)));
@@ -194,10 +199,10 @@ pub(super) fn pool_statuses(
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
             rebuild_priority: Some(super::priority(view, pool.id)),
             rebuild_reserve: reserve::is_enabled(view, pool.id),
-            room: PoolRoom {
+            room: PoolUsage {
                 space_reservation_bytes: Some(reservations.bytes(pool.id)),
                 reservation_shortfall_bytes: Some(reservations.shortfall_bytes(view, known, pool, room, usage)),
-                ..with_rebuild_space(pool_room(pool, room, &own, trash_bytes), facts, known, pool, usage)
+                ..with_rebuild_space(pool_usage(pool, room, &own, trash_bytes), facts, known, pool, usage)
             },
         }
     };
@@ -240,8 +245,8 @@ fn pool_state(
 mod tests {
     use super::*;
 
-    fn room(usable_bytes: u64, free_bytes: u64) -> Room {
-        Room {
+    fn room(usable_bytes: u64, free_bytes: u64) -> PoolCapacity {
+        PoolCapacity {
             raw_bytes: 0,
             reserved_bytes: 0,
             usable_bytes,
@@ -267,7 +272,7 @@ mod tests {
                 least_bytes: least << 30,
                 most_bytes: most << 30,
             };
-            is_used_up(&Room { budget, ..room(1000 << 30, 0) })
+            is_used_up(&PoolCapacity { budget, ..room(1000 << 30, 0) })
         };
         assert!(is_full(1000, 1000));
         assert!(!is_full(900, 1000), "a recount may find garbage");

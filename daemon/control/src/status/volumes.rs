@@ -4,7 +4,7 @@ use super::parents::{in_trash, inherit_redundancy};
 use super::rewrites::{encryption, pool_move};
 use crate::headroom::is_undersized;
 use crate::survival::offline::{
-    damaged_devices, name_of_removed, names_of_away, names_of_nodes, offline_devices, opening_waits_for,
+    damaged_devices, name_of_removed, names_of_nodes, names_of_offline, offline_devices, opening_waits_for,
 };
 use crate::survival::{Scenario, Survival, assess_with};
 use raft_meta::fences::{client_name, is_lasting};
@@ -41,7 +41,7 @@ fn redundancy(
             let those =
                 |wanted| lacks.iter().copied().filter(|device| intake(*device) == wanted).collect::<BTreeSet<_>>();
             let (filled, gone) = (those(Intake::Open), &those(Intake::Gone) | &offline);
-            // Until its owner has asked who lacks the parts, they are taken for those of the devices that are away.
+            // Until its owner has asked who lacks the parts, they are taken for those of the devices that are offline.
             if !filled.is_empty() || lacks.is_empty() && gone.is_empty() {
                 return ("mending", filled);
             }
@@ -110,7 +110,7 @@ pub fn doubts(facts: &Facts, name: &str) -> Vec<String> {
     let damaged = names_of_nodes(facts, &known.damaged(volume)).join(", ");
     let damage = (!damaged.is_empty()).then(|| format!("shards on {damaged} are damaged and could not be repaired"));
     let survival = assess_with(facts, &known, &Scenario::default());
-    let needed = survival.needed_by(volume.id).map(|devices| names_of_away(facts, devices).join(", "));
+    let needed = survival.needed_by(volume.id).map(|devices| names_of_offline(facts, devices).join(", "));
     let silent = needed.map(|names| format!("some of its data is unavailable without {names}"));
     let shared = known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin));
     let is_pinned = known.is_lost(volume) && !volume.register().pins.is_empty();

@@ -1,6 +1,6 @@
 //! Which volumes lose data if the contents of devices are discarded. Commands that discard them ask here first.
 
-use super::offline::{check_blocked_by, names_of_away, names_of_nodes};
+use super::offline::{check_blocked_by, names_of_nodes, names_of_offline};
 use super::{Scenario, assess_with};
 use std::collections::BTreeSet;
 pub use xsan_api::AtRisk;
@@ -29,7 +29,7 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
         if has_nothing_there && !verdict.lacks_journal {
             return None;
         }
-        let others = names_of_away(facts, &verdict.waits_for).join(", ");
+        let others = names_of_offline(facts, &verdict.waits_for).join(", ");
         let damaged = names_of_nodes(facts, &(&verdict.damaged - &destroyed)).join(", ");
         let is_short = verdict.lacks_journal
             || view.pools.get(&volume.pool).is_some_and(|pool| verdict.missing > pool.scheme.tolerates());

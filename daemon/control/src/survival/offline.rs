@@ -1,7 +1,7 @@
 //! Which devices are offline or lost. The statuses of pools, volumes and moves share these judgements.
 
 use super::Survival;
-use lsm_block::volume::STRANDED;
+use lsm_block::volume::UNREADABLE_ROWS;
 use raft_meta::MetaState;
 use std::collections::BTreeSet;
 use xsan_cluster::redundancy::{Condition, Known};
@@ -36,13 +36,13 @@ pub(crate) fn damaged_devices(view: &MetaState, known: &Known<'_>, volume: &raft
 /// Why waiting will not get a volume checked. `present` is the outcome without further failures.
 pub(crate) fn check_blocked_by(facts: &Facts, present: &Survival, volume: VolumeId) -> Option<String> {
     if let Some(needed) = present.needed_by(volume) {
-        return Some(format!("opening needs {}", names_of_away(facts, needed).join(" or ")));
+        return Some(format!("opening needs {}", names_of_offline(facts, needed).join(" or ")));
     }
     if let Some(why) = opening_waits_for(facts, volume) {
         return Some(format!("opening is delayed: {why}"));
     }
-    if is_stranded(facts, volume) {
-        return Some(STRANDED.to_owned());
+    if has_unreadable_rows(facts, volume) {
+        return Some(UNREADABLE_ROWS.to_owned());
     }
     if facts.view.is_held(volume) {
         return Some("kept closed after a cluster recovery".to_owned());
@@ -58,7 +58,7 @@ pub(crate) fn has_too_few_shards(facts: &Facts, known: &Known<'_>, volume: &raft
 }
 
 /// Whether no backfill can copy what a device holds.
-pub(crate) fn is_away(facts: &Facts, device: DeviceId) -> bool {
+pub(crate) fn is_offline(facts: &Facts, device: DeviceId) -> bool {
     let node = facts.view.devices.get(&device).map(|record| record.node);
     facts.view.is_given_up(device)
         || facts.is_missing(device)
@@ -68,7 +68,7 @@ pub(crate) fn is_away(facts: &Facts, device: DeviceId) -> bool {
 /// Devices that have a position in a pool or are getting one, and that nobody can count on.
 pub(crate) fn offline_devices(facts: &Facts, pool: &raft_meta::Pool) -> BTreeSet<DeviceId> {
     let known = facts.view.devices.keys().chain(facts.view.removed_devices.iter()).copied();
-    let gone = known.filter(|device| is_away(facts, *device) || facts.has_failed(*device));
+    let gone = known.filter(|device| is_offline(facts, *device) || facts.has_failed(*device));
     gone.filter(|device| pool.table.holds(*device) || pool.places().holds(*device)).collect()
 }
 
@@ -84,8 +84,8 @@ pub(crate) fn names_of_nodes(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec
     nodes.into_iter().collect()
 }
 
-/// Devices that are away, for people: `n2`, or `a disk of n3` if its node answers.
-pub(crate) fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
+/// Devices that are offline, for people: `n2`, or `a disk of n3` if its node answers.
+pub(crate) fn names_of_offline(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<String> {
     let (missing, silent) = devices.iter().partition(|device| facts.is_missing(**device) || facts.has_failed(**device));
     let disks = names_of_nodes(facts, &missing).into_iter().map(|node| format!("a disk of {node}"));
     names_of_nodes(facts, &silent).into_iter().chain(disks).chain(name_of_removed(facts, devices)).collect()
@@ -97,15 +97,15 @@ pub(crate) fn name_of_removed(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Op
 }
 
 /// Whether the owner of a volume cannot read back rows that it has not sealed yet.
-pub(crate) fn is_stranded(facts: &Facts, volume: VolumeId) -> bool {
-    facts.volume(volume).is_some_and(|report| report.waits_for(WaitCause::Stranded))
+pub(crate) fn has_unreadable_rows(facts: &Facts, volume: VolumeId) -> bool {
+    facts.volume(volume).is_some_and(|report| report.waits_for(WaitCause::UnreadableRows))
 }
 
 /// The same while no disk that could have them can return. Only a new owner continues without them (docs/design/writes.md#limits).
 pub(crate) fn needs_new_owner(facts: &Facts, volume: VolumeId) -> bool {
     let view = &facts.view;
     let pools = view.volume(volume).into_iter().flat_map(|volume| view.pools_of(volume));
-    is_stranded(facts, volume) && offline_among(facts, pools).into_iter().all(|device| view.is_given_up(device))
+    has_unreadable_rows(facts, volume) && offline_among(facts, pools).into_iter().all(|device| view.is_given_up(device))
 }
 
 /// What a host that is opening a volume waits for. Its guests wait too, long before it gives up.

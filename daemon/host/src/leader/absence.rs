@@ -10,7 +10,7 @@ pub async fn update(process: &dyn Leader, view: &MetaState, reports: &Reports) {
     let commands = process.memory().absences.lock().decide(now, view, reports);
     for command in commands {
         if let Command::SetDeviceState { device, .. } = &command
-            && !process.group().view().set_aside.contains(device)
+            && !process.group().view().auto_out.contains(device)
         {
             // An administrator has drained it meanwhile.
             continue;

@@ -150,7 +150,7 @@ async fn check(process: &dyn Leader, queue: &Mutex<RepairQueue>, silence: &mut S
     queue.lock().learn(now, view.epoch, &candidates);
     let any_offline = process.memory().absences.lock().any();
     let is_taking_over = reports.all().any(|report| !report.taking.is_empty());
-    let has_work = has_new_limits || !steps.is_empty() || !view.set_aside.is_empty();
+    let has_work = has_new_limits || !steps.is_empty() || !view.auto_out.is_empty();
     let is_unsettled = any_offline || is_taking_over || !silent.is_empty() || has_work;
     let is_serving = view.live_volumes().any(|volume| volume.register().set.is_some() || known.is_served(volume));
     // Idle data becomes cold by time alone.

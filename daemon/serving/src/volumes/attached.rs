@@ -18,7 +18,7 @@ use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Mutex, RwLock, TaskHandle};
-use xsan_pool::HomeStore;
+use xsan_pool::VolumeStore;
 use xsan_types::{CheckpointRef, PoolId, VolumeId};
 
 /// How often a throttled request checks whether the rate limits have changed.
@@ -49,7 +49,7 @@ pub struct Attached {
     /// Starts tasks on the volume's worker.
     pub(crate) env: Env,
     pub(crate) meta: Arc<dyn Consensus>,
-    pub(super) store: Arc<HomeStore>,
+    pub(super) store: Arc<VolumeStore>,
     pub(super) migration: Migration,
     pub(super) keys: Arc<VolumeKeys>,
     pub(super) account: Account,
@@ -76,7 +76,7 @@ impl Attached {
         manager: &Inner,
         env: Env,
         record: &raft_meta::Volume,
-        store: Arc<HomeStore>,
+        store: Arc<VolumeStore>,
         keys: Arc<VolumeKeys>,
         volume: Arc<Volume>,
         for_repair: bool,
@@ -154,7 +154,7 @@ impl Attached {
 
     /// The pool that receives its new data.
     pub fn pool(&self) -> PoolId {
-        self.store.home().pool
+        self.store.target_pool().pool
     }
 
     /// Starts a task that ends with the volume at the latest.

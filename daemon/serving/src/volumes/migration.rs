@@ -3,10 +3,10 @@
 
 use super::Attached;
 use lsm_block::{SegmentStore, VolumeStatus};
-use raft_meta::HomeCommand;
+use raft_meta::PoolCommand;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_cluster::report::HomeMove;
+use xsan_cluster::report::PoolMoveReport;
 use xsan_env::{Moment, Mutex, TaskHandle};
 use xsan_types::Epoch;
 
@@ -44,7 +44,7 @@ pub(super) fn watch(attached: &Arc<Attached>, since: Epoch) {
 }
 
 async fn settle(attached: Arc<Attached>, since: Epoch) {
-    let (env, meta, home) = (&attached.env, &*attached.meta, attached.store.home());
+    let (env, meta, target_pool) = (&attached.env, &*attached.meta, attached.store.target_pool());
     // Only a checkpoint shows what is in other pools.
     while attached.volume.checkpoint().await.is_err() {
         if attached.volume.status().health.is_final() {
@@ -58,7 +58,7 @@ async fn settle(attached: Arc<Attached>, since: Epoch) {
     }
     let has_pins = || meta.view().volume(attached.id).is_some_and(|volume| !volume.register().pins.is_empty());
     loop {
-        match env.timeout(RECHECK_AFTER, attached.volume.settled(home.change)).await {
+        match env.timeout(RECHECK_AFTER, attached.volume.settled(target_pool.change)).await {
             Some(true) => break,
             // The next owner records it.
             Some(false) => return,
@@ -69,11 +69,11 @@ async fn settle(attached: Arc<Attached>, since: Epoch) {
             None => {}
         }
     }
-    let settled = HomeCommand::Settled { volume: attached.id, since };
+    let settled = PoolCommand::Settled { volume: attached.id, since };
     while meta.view().leaving.get(&attached.id).is_some_and(|leaving| leaving.since == since) {
         match meta.propose(settled.clone().into()).await {
             Ok(_) => {
-                tracing::info!(volume = attached.name(), pool = %home.pool, "the volume finished migrating to its new pool")
+                tracing::info!(volume = attached.name(), pool = %target_pool.pool, "the volume finished migrating to its new pool")
             }
             Err(error) => {
                 tracing::debug!(volume = attached.name(), %error, "cannot record the end of the pool migration; will retry");
@@ -96,12 +96,12 @@ impl Progress {
 
 impl Attached {
     /// The progress of its migration, if there is one and it is known.
-    pub(super) fn migration_report(&self) -> Option<HomeMove> {
+    pub(super) fn migration_report(&self) -> Option<PoolMoveReport> {
         let VolumeStatus { elsewhere, fetch_waits, .. } = self.volume.status();
         let mut progress = self.migration.0.lock();
         let progress = progress.as_mut().filter(|_| elsewhere.segments > 0)?;
         let left_bytes = elsewhere.live_bytes;
-        Some(HomeMove {
+        Some(PoolMoveReport {
             // Before the first checkpoint, the amount of live data is unknown.
             total_bytes: progress.total_bytes?.max(left_bytes),
             left_bytes,

@@ -41,7 +41,7 @@ use xsan_cluster::{ClusterError, PoolAccess};
 use xsan_env::workers::Work;
 use xsan_env::{BufPool, Env, Moment, Mutex};
 use xsan_keys::Keyring;
-use xsan_pool::{HomeStore, Pool, Pools};
+use xsan_pool::{Pool, Pools, VolumeStore};
 use xsan_types::{
     ChangeToken, CheckpointRef, ErrorKind, Generation, NodeId, PoolId, RegisterChange, RegisterView, VolumeId,
 };
@@ -345,10 +345,10 @@ impl VolumeManager {
         &self,
         record: &raft_meta::Volume,
         take_only_if: TakeCondition,
-    ) -> Result<(VolumeConfig, Arc<HomeStore>, Arc<VolumeKeys>), ClusterError> {
+    ) -> Result<(VolumeConfig, Arc<VolumeStore>, Arc<VolumeKeys>), ClusterError> {
         let open = |pool: PoolId| self.0.pools.get(pool).ok_or(ClusterError::NoPool(pool.to_string()));
         self.view().index_pool(record.pool).map(open).transpose()?;
-        let store = Arc::new(HomeStore::new(self.0.pools.clone(), open(record.pool)?, self.view().epoch));
+        let store = Arc::new(VolumeStore::new(self.0.pools.clone(), open(record.pool)?, self.view().epoch));
         let keys = VolumeKeys::new(record.id, &self.0.meta, self.keyring().cloned());
         let config = VolumeConfig {
             id: record.id,
@@ -452,7 +452,7 @@ impl VolumeManager {
         encryption::follow(attached, view);
         cold_losses::follow(attached);
         // Two tasks call this, so `view` may be older than one that was already applied.
-        let is_old = view.epoch.0 < attached.store.home().change;
+        let is_old = view.epoch.0 < attached.store.target_pool().change;
         let Some(record) = view.volume(attached.id).filter(|_| !is_old) else { return };
         attached.volume.set_ack(ack_of(record));
         attached.volume.set_compression(view.compresses(attached.id));

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Mutex};
-use xsan_pool::{HomeStore, Pools};
+use xsan_pool::{Pools, VolumeStore};
 use xsan_types::{
     ChangeToken, CheckpointRef, Generation, NodeId, Register, RegisterChange, RegisterError, SetMember, VolumeId,
 };
@@ -23,7 +23,7 @@ pub(super) struct MetaRegisters {
     pub meta: Arc<dyn Consensus>,
     pub pools: Pools,
     /// The store of that volume.
-    pub store: Arc<HomeStore>,
+    pub store: Arc<VolumeStore>,
     pub witness: Option<Arc<Witness>>,
     /// The hosts whose loss of power the takeover has proven.
     pub lost_power: Arc<Mutex<BTreeSet<NodeId>>>,
@@ -50,7 +50,7 @@ impl TakeCondition {
 }
 
 /// Directs a volume's new data to the pool that the metadata names. Returns false if one of its pools is not open here yet.
-pub(super) fn follow_pool(store: &HomeStore, pools: &Pools, view: &MetaState, volume: VolumeId) -> bool {
+pub(super) fn follow_pool(store: &VolumeStore, pools: &Pools, view: &MetaState, volume: VolumeId) -> bool {
     let Some(record) = view.volume(volume) else { return true };
     let Some(pool) = pools.get(record.pool) else { return false };
     store.move_to(pool, view.epoch);
@@ -144,7 +144,7 @@ mod tests {
 
     use super::*;
     use lsm_block::SegmentStore;
-    use raft_meta::{AckPolicy, HomeCommand, Outcome};
+    use raft_meta::{AckPolicy, Outcome, PoolCommand};
     use tokio::sync::watch;
     use xsan_env::BufPool;
     use xsan_env::os::OsRuntime;
@@ -191,7 +191,7 @@ mod tests {
         let meta: Arc<dyn Consensus> = Arc::new(Meta(Mutex::new(state)));
         let pools = Pools::default();
         [1, 2].into_iter().for_each(|number| pools.add(pool(number, &before)));
-        let store = Arc::new(HomeStore::new(pools.clone(), pool(1, &before), before.epoch));
+        let store = Arc::new(VolumeStore::new(pools.clone(), pool(1, &before), before.epoch));
         let registers = MetaRegisters {
             env: OsRuntime::current(),
             meta: Arc::clone(&meta),
@@ -202,15 +202,15 @@ mod tests {
             take_only_if: TakeCondition::default(),
         };
         let take = |token| registers.change(volume, Generation(0), 0, ChangeToken(token), RegisterChange::Take);
-        meta.propose(HomeCommand::Change { volume, pool: PoolId(2) }.into()).await.expect("it moves");
-        assert_eq!(store.home().pool, PoolId(1), "nobody has told this host");
+        meta.propose(PoolCommand::Change { volume, pool: PoolId(2) }.into()).await.expect("it moves");
+        assert_eq!(store.target_pool().pool, PoolId(1), "nobody has told this host");
         take(1).await.expect("taken");
-        assert_eq!(store.home().pool, PoolId(2));
+        assert_eq!(store.target_pool().pool, PoolId(2));
 
-        meta.propose(HomeCommand::Change { volume, pool: PoolId(3) }.into()).await.expect("it moves");
+        meta.propose(PoolCommand::Change { volume, pool: PoolId(3) }.into()).await.expect("it moves");
         assert_eq!(take(2).await, Err(RegisterError::NoAnswer), "that pool is not known here yet");
         pools.add(pool(3, &before));
         take(2).await.expect("the same request again");
-        assert_eq!(store.home().pool, PoolId(3));
+        assert_eq!(store.target_pool().pool, PoolId(3));
     }
 }

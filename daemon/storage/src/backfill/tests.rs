@@ -183,7 +183,9 @@ async fn a_shard_that_is_sealed_after_the_listing_is_copied_too() {
     let incarnation = node.devices().await.expect("listed")[0].incarnation;
     let data = Buf::copied(&[9; 8192]);
     let hash = *blake3::hash(&data).as_bytes();
-    node.append_shard(device, incarnation, late, 0, vec![data], xsan_wire::node::Room::Free).await.expect("appended");
+    node.append_shard(device, incarnation, late, 0, vec![data], xsan_wire::node::SpaceClass::Free)
+        .await
+        .expect("appended");
     let pass = bench.pass(Kind::Copy);
     let seal = async {
         let waits_for = || pass.progress.lock().report(bench.env.now()).waits_for;

@@ -12,7 +12,7 @@ use xsan_cluster::maps::{node_name, stand_in_successor};
 use xsan_env::{Buf, Moment, Mutex};
 use xsan_pool::Remains;
 use xsan_types::{DeviceId, Epoch, NodeId, PgId, PoolId, SegmentName, ShardId, ShardIndex};
-use xsan_wire::node::{HoldShard, NodeApi, NodeError, Priority, PutShard, Room, ShardInfo};
+use xsan_wire::node::{HoldShard, NodeApi, NodeError, Priority, PutShard, ShardInfo, SpaceClass};
 
 /// Shards that one target reads at a time to verify them for this host.
 const VERIFIED_AT_ONCE: usize = 2;
@@ -224,7 +224,7 @@ impl<'a> Transfer<'a> {
 
     async fn put(&self, data: Vec<Buf>) -> Result<(), String> {
         let (ShardInfo { shard, hash, .. }, epoch) = (self.info, self.pass.view.epoch);
-        let put = PutShard { device: self.device, shard, epoch, hash, data, room: Room::Free };
+        let put = PutShard { device: self.device, shard, epoch, hash, data, room: SpaceClass::Free };
         let stored = self.api.put_shard_with(put, Priority::Rebuild).await;
         *self.target.full_until.lock() =
             (stored == Err(NodeError::NoSpace)).then(|| self.pass.backfill.env.now().after(RETRY_MAX));

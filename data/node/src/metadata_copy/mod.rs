@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use xsan_env::{BufPool, Disk};
 use xsan_types::{DeviceId, ErrorKind, Generation, PgId, SegmentName, ShardId, ShardIndex, VolumeId};
-use xsan_wire::node::{NodeError, Room};
+use xsan_wire::node::{NodeError, SpaceClass};
 
 /// Largest size of a slot with its extents.
 const AREA_BYTES_MAX: u64 = 1 << 30;
@@ -264,7 +264,7 @@ impl Device {
                 return Ok(known);
             }
             // From the reserve as well: a pool that is full of guest data still needs its metadata.
-            let Ok(extents) = device.allocate(2 * bytes - size, Room::Reserve).await else { return Ok(known) };
+            let Ok(extents) = device.allocate(2 * bytes - size, SpaceClass::Reserve).await else { return Ok(known) };
             let all = [&known[..], &extents].concat();
             let (boot, incarnation) = (device.boot, device.incarnation);
             device.commit(vec![LogRecord::OpenShardGrew { shard, boot, incarnation, extents }]).await.map(drop)?;

@@ -6,7 +6,7 @@ use crate::format::Extent;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::oneshot;
-use xsan_wire::node::{NodeError, NodeResult, Room};
+use xsan_wire::node::{NodeError, NodeResult, SpaceClass};
 
 type Call = Box<dyn FnOnce(&Arc<Device>) + Send>;
 
@@ -56,7 +56,7 @@ impl Device {
     }
 
     /// Space for something that is written in one piece. It is refused only when all free space is known.
-    pub(crate) async fn allocate(&self, bytes: u64, room: Room) -> Result<Vec<Extent>, NodeError> {
+    pub(crate) async fn allocate(&self, bytes: u64, room: SpaceClass) -> Result<Vec<Extent>, NodeError> {
         let was_loading = self.backlog.is_loading();
         let take = || Self::take_space(&mut self.lock(), Usage::Shard, bytes, room);
         match take() {

@@ -7,7 +7,7 @@ use xsan_env::{BufPool, Env};
 use xsan_node::format::{LOG_OFFSET, SUPERBLOCK_OFFSETS, Superblock};
 use xsan_node::{DeviceHandle, MemoryIndex, Node, NodeConfig, NodeOpenError, PassingFault, TestDepth};
 use xsan_types::{ClusterId, Generation, MemberState, NodeId, RegisterView};
-use xsan_wire::node::{CreateMember, NodeApi, NodeError, Room};
+use xsan_wire::node::{CreateMember, NodeApi, NodeError, SpaceClass};
 
 const SECTOR: u64 = 512;
 const SHARDS: u64 = 3;
@@ -177,7 +177,7 @@ fn a_reopened_disk_claims_only_what_it_had_flushed() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
         bench.disk.set_dead(Some(EIO));
         assert_eq!(node.put_shard(shard(2)).await, Err(NodeError::DeviceFailed));
         assert_eq!(node.passing_fault(DEVICE), Some(PassingFault::Disk));
@@ -188,7 +188,7 @@ fn a_reopened_disk_claims_only_what_it_had_flushed() {
         node.release_device(DEVICE).await;
         bench.disk.crash_process();
         node.add_device(DeviceHandle { disk: bench.disk.open(), index: Box::new(bench.index.clone()) }).await.unwrap();
-        let late = node.append(at, segment(1), 4096, bytes(2, 4096), Room::Free).await;
+        let late = node.append(at, segment(1), 4096, bytes(2, 4096), SpaceClass::Free).await;
         assert!(matches!(late, Err(NodeError::NotLive { .. })), "{late:?}");
         let members = NodeApi::close(&*node, DEVICE, VOLUME, Generation(2)).await.unwrap();
         assert_eq!((members[0].state, node.passing_fault(DEVICE)), (MemberState::Flushed, None));

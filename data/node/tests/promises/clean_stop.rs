@@ -4,13 +4,13 @@ use crate::{Bench, EIO, boot, bytes, member, run, segment};
 use xsan_env::memory::{Keep, Operation};
 use xsan_node::Node;
 use xsan_types::{MemberRef, MemberState};
-use xsan_wire::node::{NodeApi, Room};
+use xsan_wire::node::{NodeApi, SpaceClass};
 
 const BYTES: u64 = 64 << 20;
 
 async fn with_unflushed_replica(node: &Node) -> MemberRef {
     let at = member(node).await.unwrap();
-    node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+    node.append(at, segment(1), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
     at
 }
 

@@ -5,7 +5,7 @@ use xsan_env::Env;
 use xsan_env::memory::Keep;
 use xsan_node::{Node, NodeOpenError};
 use xsan_types::MemberState;
-use xsan_wire::node::{NodeApi, Room};
+use xsan_wire::node::{NodeApi, SpaceClass};
 
 const BYTES: u64 = 64 << 20;
 
@@ -56,7 +56,7 @@ fn a_copy_from_before_a_clean_stop_is_refused_though_only_a_replica_has_changed(
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
         let write = async |node: &Node, offset| {
-            let end = node.append(at, segment(1), offset, bytes(1, 4096), Room::Free).await.unwrap();
+            let end = node.append(at, segment(1), offset, bytes(1, 4096), SpaceClass::Free).await.unwrap();
             node.flush(flush_of(at, vec![(segment(1), end)])).await.unwrap();
         };
         write(&node, 0).await;
@@ -74,7 +74,7 @@ fn a_copy_from_before_a_flushed_replica_is_refused_after_a_crash() {
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
         let copy = copy_of(&bench);
-        let end = node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        let end = node.append(at, segment(1), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
         node.flush(flush_of(at, vec![(segment(1), end)])).await.unwrap();
         node.kill().await;
         assert_is_told_from_the_device(&env, &bench, &copy).await;
@@ -88,7 +88,7 @@ fn a_disk_that_lacks_only_an_unflushed_replica_counts_as_after_a_power_loss() {
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
         let copy = copy_of(&bench);
-        node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
         node.kill().await;
         bench.disk.poke(0, &copy);
         let closed = NodeApi::close(&*bench.open(&env).await, at.device, at.volume, at.set.generation.next()).await;
@@ -102,9 +102,9 @@ fn a_restarted_member_knows_its_length_whatever_the_disk_holds() {
         let bench = Bench::new(&env, BYTES).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
         let copy = copy_of(&bench);
-        node.append(at, segment(1), 4096, bytes(2, 4096), Room::Free).await.unwrap();
+        node.append(at, segment(1), 4096, bytes(2, 4096), SpaceClass::Free).await.unwrap();
         node.kill().await;
         bench.disk.poke(0, &copy);
         for _ in 0..2 {
@@ -141,7 +141,7 @@ fn a_device_that_lost_only_what_was_not_flushed_is_no_copy() {
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
         node.put_shard(shard(1)).await.unwrap();
-        node.append(at, segment(2), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.append(at, segment(2), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
         node.kill().await;
         bench.disk.power_off(Keep::Nothing);
         bench.open(&env).await;

@@ -141,7 +141,7 @@ impl Writer {
             } else {
                 node.delete_segments(vec![segment(number)]).await?;
                 if kind >= 5 {
-                    node.append_shard(DEVICE, incarnation, put.shard, 0, put.data, Room::Free).await?;
+                    node.append_shard(DEVICE, incarnation, put.shard, 0, put.data, SpaceClass::Free).await?;
                 }
                 if kind < 6 {
                     continue;
@@ -238,7 +238,7 @@ fn writes_wait_for_free_space_that_is_not_known_yet_and_a_flush_waits_behind_the
             let new = put.shard;
             if is_append {
                 let incarnation = node.statuses()[0].0.incarnation;
-                drop(node.append_shard(DEVICE, incarnation, new, 0, put.data, Room::Free));
+                drop(node.append_shard(DEVICE, incarnation, new, 0, put.data, SpaceClass::Free));
                 let (replicas, shards) = (Vec::new(), vec![(new, 1 << 20)]);
                 let flush = FlushRequest { device: DEVICE, incarnation, member: None, replicas, shards };
                 node.flush(flush).await.expect("flushed");

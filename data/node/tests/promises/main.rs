@@ -30,7 +30,7 @@ use xsan_types::{
     ClusterId, Crc32c, DeviceId, Epoch, FlushRequest, Generation, MemberRef, MemberState, NodeId, PgId, RegisterView,
     SEGMENT_BYTES_MAX, SealedSegment, SegmentName, SetId, ShardId, ShardIndex as Index, VolumeId,
 };
-use xsan_wire::node::{CreateMember, NodeApi, NodeError, NodeResult, PutShard, Room};
+use xsan_wire::node::{CreateMember, NodeApi, NodeError, NodeResult, PutShard, SpaceClass};
 
 const DEVICE: DeviceId = DeviceId(7);
 const VOLUME: VolumeId = VolumeId(1);
@@ -159,7 +159,7 @@ fn shard(number: u64) -> PutShard {
         shard: ShardId { segment: segment(number), index: Index(0) },
         epoch: Epoch(1),
         hash: *blake3::hash(&data).as_bytes(),
-        room: Room::Reserve,
+        room: SpaceClass::Reserve,
         data: vec![data],
     }
 }
@@ -181,7 +181,7 @@ async fn workload(node: &Node, answered: &mut Answered) -> Result<(), NodeError>
     let mut offset = 0;
     for step in 0..12u64 {
         let data = bytes(step as u8 + 1, 200 << 10);
-        offset = node.append(at, segment(1), offset, data, Room::Free).await?;
+        offset = node.append(at, segment(1), offset, data, SpaceClass::Free).await?;
         answered.length = offset;
         if step % 4 == 3 {
             node.flush(flush_of(at, vec![(segment(1), offset)])).await?;
@@ -192,7 +192,7 @@ async fn workload(node: &Node, answered: &mut Answered) -> Result<(), NodeError>
             answered.shards.push(10 + step);
         }
     }
-    node.append(at, segment(2), 0, bytes(9, 4096), Room::Free).await?;
+    node.append(at, segment(2), 0, bytes(9, 4096), SpaceClass::Free).await?;
     node.sealed(at, line(2)).await?;
     answered.sealed = true;
     Ok(())
@@ -328,11 +328,11 @@ fn a_restart_closes_members_and_old_incarnations_are_refused() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        node.append(at, segment(1), 0, bytes(1, 512), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 512), SpaceClass::Free).await.unwrap();
         node.close().await;
         let node = bench.open(&env).await;
         assert!(matches!(
-            node.append(at, segment(1), 512, bytes(2, 512), Room::Free).await,
+            node.append(at, segment(1), 512, bytes(2, 512), SpaceClass::Free).await,
             Err(NodeError::NotLive { .. })
         ));
         assert!(matches!(node.confirm(at).await, Err(NodeError::NotLive { .. })));
@@ -348,10 +348,10 @@ fn a_closed_member_takes_nothing_and_an_older_generation_closes_nothing() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        node.append(at, segment(1), 0, bytes(1, 512), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 512), SpaceClass::Free).await.unwrap();
         let closed = NodeApi::close(&*node, DEVICE, VOLUME, Generation(3)).await.unwrap();
         assert_eq!(closed[0].state, MemberState::Live);
-        assert_eq!(node.append(at, segment(1), 512, bytes(2, 512), Room::Free).await, Err(NodeError::Closed));
+        assert_eq!(node.append(at, segment(1), 512, bytes(2, 512), SpaceClass::Free).await, Err(NodeError::Closed));
         assert_eq!(node.sealed(at, line(1)).await, Err(NodeError::Closed));
         assert_eq!(node.confirm(at).await, Err(NodeError::Closed));
         assert_eq!(NodeApi::close(&*node, DEVICE, VOLUME, Generation(2)).await, Err(NodeError::Closed));
@@ -365,9 +365,9 @@ fn a_close_waits_for_appends_in_flight() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        node.append(at, segment(1), 0, bytes(1, 512), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 512), SpaceClass::Free).await.unwrap();
         bench.disk.fault_nth(Operation::Write, 1, Fault::Stall);
-        let append = node.append(at, segment(1), 512, bytes(2, 512), Room::Free);
+        let append = node.append(at, segment(1), 512, bytes(2, 512), SpaceClass::Free);
         let mut close = NodeApi::close(&*node, DEVICE, VOLUME, Generation(2));
         assert!(futures::poll!(&mut close).is_pending(), "the append may still be answered ok (C7)");
         bench.disk.release_stalled();
@@ -383,7 +383,7 @@ fn the_space_of_a_sealed_replica_is_not_reused_while_a_duplicate_append_is_writt
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        let append = |offset| node.append(at, segment(1), offset, bytes(1, 4096), Room::Free);
+        let append = |offset| node.append(at, segment(1), offset, bytes(1, 4096), SpaceClass::Free);
         let used = async || node.devices().await.unwrap()[0].used;
         append(0).await.unwrap();
         bench.disk.fault_nth(Operation::Write, 1, Fault::Stall);
@@ -408,7 +408,7 @@ fn a_close_answers_with_the_replica_or_with_its_line_and_that_stays_true() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
         // The record of the line.
         bench.disk.fault_nth(Operation::Write, 1, Fault::Stall);
         let sealed = node.sealed(at, line(1));
@@ -432,7 +432,7 @@ fn a_flush_that_began_earlier_does_not_count() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        node.append(at, segment(1), 0, bytes(1, 512), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 512), SpaceClass::Free).await.unwrap();
         bench.disk.fault_nth(Operation::Flush, 1, Fault::Stall);
         let mut first = node.flush(flush_of(at, vec![(segment(1), 512)]));
         assert!(futures::poll!(&mut first).is_pending());
@@ -440,7 +440,7 @@ fn a_flush_that_began_earlier_does_not_count() {
         while bench.disk.in_flight() == 0 {
             xsan_env::yield_now().await;
         }
-        node.append(at, segment(1), 512, bytes(2, 512), Room::Free).await.unwrap();
+        node.append(at, segment(1), 512, bytes(2, 512), SpaceClass::Free).await.unwrap();
         let mut second = node.flush(flush_of(at, vec![(segment(1), 1024)]));
         assert!(futures::poll!(&mut second).is_pending());
         for _ in 0..10 {
@@ -461,15 +461,17 @@ fn an_old_view_of_the_register_frees_nothing_that_was_made_later() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
         let incarnation = node.devices().await.unwrap()[0].incarnation;
         let rows = ShardId { segment: segment(77), index: Index(1) };
-        node.append_shard(DEVICE, incarnation, rows, 0, vec![bytes(3, 65536)], Room::Free).await.unwrap();
+        node.append_shard(DEVICE, incarnation, rows, 0, vec![bytes(3, 65536)], SpaceClass::Free).await.unwrap();
         let used = node.devices().await.unwrap()[0].used;
         let taken = |generation| RegisterView { volume: VOLUME, generation, set: None, deleted: false };
         node.registered(taken(at.set.generation)).await.unwrap();
-        node.append(at, segment(1), 4096, bytes(2, 4096), Room::Free).await.expect("its set may be registered by now");
-        node.append_shard(DEVICE, incarnation, rows, 65536, vec![bytes(3, 65536)], Room::Free)
+        node.append(at, segment(1), 4096, bytes(2, 4096), SpaceClass::Free)
+            .await
+            .expect("its set may be registered by now");
+        node.append_shard(DEVICE, incarnation, rows, 65536, vec![bytes(3, 65536)], SpaceClass::Free)
             .await
             .expect("and its rows count");
         assert_eq!(node.devices().await.unwrap()[0].used, used);
@@ -486,7 +488,7 @@ fn an_open_shard_has_no_less_than_was_answered_for_whatever_happened_to_its_host
         let node = bench.open(&env).await;
         let incarnation = node.devices().await.unwrap()[0].incarnation;
         let id = ShardId { segment: segment(3), index: Index(2) };
-        node.append_shard(DEVICE, incarnation, id, 0, vec![bytes(1, 65536)], Room::Free).await.unwrap();
+        node.append_shard(DEVICE, incarnation, id, 0, vec![bytes(1, 65536)], SpaceClass::Free).await.unwrap();
         assert_eq!(node.shard_info(DEVICE, id).await.unwrap().bytes, 65536);
         node.kill().await;
         let node = bench.open(&env).await;
@@ -511,7 +513,8 @@ fn open_shards_become_sealed_ones_in_place() {
         let mut offset = 0;
         for part in &parts {
             hasher.update(part);
-            offset = node.append_shard(DEVICE, incarnation, id, offset, vec![part.clone()], Room::Free).await.unwrap();
+            offset =
+                node.append_shard(DEVICE, incarnation, id, offset, vec![part.clone()], SpaceClass::Free).await.unwrap();
         }
         let hash = *hasher.finalize().as_bytes();
         assert!(node.shard_info(DEVICE, id).await.unwrap().open);
@@ -534,7 +537,7 @@ fn a_shard_that_was_open_takes_no_more_room_than_its_bytes_once_it_is_finished()
         let node = bench.open(&env).await;
         let incarnation = node.devices().await.unwrap()[0].incarnation;
         let (id, part) = (ShardId { segment: segment(3), index: Index(2) }, bytes(1, 65536));
-        node.append_shard(DEVICE, incarnation, id, 0, vec![part.clone()], Room::Free).await.unwrap();
+        node.append_shard(DEVICE, incarnation, id, 0, vec![part.clone()], SpaceClass::Free).await.unwrap();
         node.finish_shard(DEVICE, incarnation, id, 65536, blake3::hash(&part).into()).await.unwrap();
         let used = node.devices().await.unwrap()[0].used;
         assert!(used <= 2 * 65536, "{used}");
@@ -554,7 +557,7 @@ fn an_open_shard_in_more_extents_than_its_header_takes_is_not_finished() {
         let incarnation = node.devices().await.unwrap()[0].incarnation;
         let (id, part) = (ShardId { segment: segment(3), index: Index(2) }, bytes(1, 65536));
         for offset in (0..800).map(|number| number * 65536) {
-            node.append_shard(DEVICE, incarnation, id, offset, vec![part.clone()], Room::Reserve).await.unwrap();
+            node.append_shard(DEVICE, incarnation, id, offset, vec![part.clone()], SpaceClass::Reserve).await.unwrap();
         }
         assert_eq!(node.finish_shard(DEVICE, incarnation, id, 800 * 65536, [0; 32]).await, Err(NodeError::NoSpace));
     });
@@ -640,7 +643,7 @@ fn the_log_goes_on_in_its_other_half() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
         // Each frame takes a sector of the half's 1 MiB: this fills it more than twice.
         for number in 0..4500u64 {
             node.trim_manifest(at, number, Vec::new()).await.unwrap();
@@ -667,12 +670,12 @@ fn growths_that_overlap_are_found_in_their_places_after_a_crash() {
             let node = bench.open(&env).await;
             let at = member(&node).await.unwrap();
             let piece = 1 << 20;
-            let appends =
-                (0..12u8).map(|i| node.append(at, segment(1), u64::from(i) << 20, bytes(i + 1, piece), Room::Free));
+            let appends = (0..12u8)
+                .map(|i| node.append(at, segment(1), u64::from(i) << 20, bytes(i + 1, piece), SpaceClass::Free));
             let rows = ShardId { segment: segment(2), index: Index(0) };
             let shards = (0..12u8).map(|i| {
                 let data = vec![bytes(i + 101, piece)];
-                node.append_shard(DEVICE, at.incarnation, rows, u64::from(i) << 20, data, Room::Free)
+                node.append_shard(DEVICE, at.incarnation, rows, u64::from(i) << 20, data, SpaceClass::Free)
             });
             let (appends, shards): (Vec<_>, Vec<_>) = (appends.collect(), shards.collect());
             let appended = futures::future::try_join_all(appends).await.expect("appended");
@@ -801,7 +804,7 @@ fn a_device_is_flushed_before_it_has_much_to_flush_though_nobody_asks() {
         let at = member(&node).await.unwrap();
         let (before, piece) = (bench.disk.counters().flushes, 512 << 10);
         for number in 0..8 {
-            node.append(at, segment(1), number * piece, bytes(1, piece as usize), Room::Free).await.unwrap();
+            node.append(at, segment(1), number * piece, bytes(1, piece as usize), SpaceClass::Free).await.unwrap();
         }
         let is_flushed = async {
             while bench.disk.counters().flushes == before {

@@ -9,7 +9,7 @@ fn a_repeated_append_to_an_open_shard_waits_for_the_log_record_of_its_space() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let (incarnation, id) = (member(&node).await.unwrap().incarnation, shard(1).shard);
-        let append = || node.append_shard(DEVICE, incarnation, id, 0, vec![bytes(3, 65536)], Room::Free);
+        let append = || node.append_shard(DEVICE, incarnation, id, 0, vec![bytes(3, 65536)], SpaceClass::Free);
         // The first write is the data, and the second is the record.
         bench.disk.fault_nth(Operation::Write, 2, Fault::Stall);
         let mut first = append();

@@ -10,7 +10,7 @@ fn a_full_device_says_so_and_seals_go_on() {
         let at = member(&node).await.unwrap();
         let mut offset = 0;
         let full = loop {
-            match node.append(at, segment(1), offset, bytes(1, 1 << 20), Room::Free).await {
+            match node.append(at, segment(1), offset, bytes(1, 1 << 20), SpaceClass::Free).await {
                 Ok(length) => offset = length,
                 Err(error) => break error,
             }
@@ -20,7 +20,7 @@ fn a_full_device_says_so_and_seals_go_on() {
         let read = node.read_replica(DEVICE, VOLUME, set(1), segment(1), 0, 4096).await.unwrap();
         assert!(read.iter().all(|&byte| byte == 1), "nothing is lost");
         node.sealed(at, line(1)).await.unwrap();
-        node.append(at, segment(2), 0, bytes(1, 1 << 20), Room::Free).await.expect("room again");
+        node.append(at, segment(2), 0, bytes(1, 1 << 20), SpaceClass::Free).await.expect("room again");
     });
 }
 
@@ -34,7 +34,7 @@ fn a_full_file_system_fails_no_device_and_what_was_refused_can_be_repeated() {
         let incarnation = node.devices().await.unwrap()[0].incarnation;
         let rows = ShardId { segment: segment(3), index: Index(2) };
         let hash = *blake3::hash(&bytes(4, 65536)).as_bytes();
-        node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
+        node.append(at, segment(1), 0, bytes(1, 4096), SpaceClass::Free).await.unwrap();
         let full = async |call: &dyn Fn() -> NodeResult<()>| {
             let used = node.devices().await.unwrap()[0].used;
             bench.disk.fail_nth(Operation::Write, 1, ENOSPC);
@@ -46,13 +46,13 @@ fn a_full_file_system_fails_no_device_and_what_was_refused_can_be_repeated() {
             assert!(!node.lacks_room(DEVICE));
         };
         let append = |offset| {
-            let appended = node.append(at, segment(1), offset, bytes(2, 4096), Room::Free);
+            let appended = node.append(at, segment(1), offset, bytes(2, 4096), SpaceClass::Free);
             Box::pin(async move { appended.await.map(|length| assert_eq!(length, offset + 4096)) }) as NodeResult<()>
         };
         full(&|| append(4096)).await;
         full(&|| node.put_shard(shard(5))).await;
         full(&|| {
-            let appended = node.append_shard(DEVICE, incarnation, rows, 0, vec![bytes(4, 65536)], Room::Free);
+            let appended = node.append_shard(DEVICE, incarnation, rows, 0, vec![bytes(4, 65536)], SpaceClass::Free);
             Box::pin(async move { appended.await.map(|_| ()) })
         })
         .await;
@@ -143,14 +143,14 @@ fn the_reserve_is_for_what_was_taken_on() {
         let at = member(&node).await.unwrap();
         let append = |offset, room| node.append(at, segment(1), offset, bytes(1, 1 << 20), room);
         let mut offset = 0;
-        while let Ok(length) = append(offset, Room::Free).await {
+        while let Ok(length) = append(offset, SpaceClass::Free).await {
             offset = length;
         }
-        assert!(!node.devices().await.unwrap()[0].has_room());
+        assert!(!node.devices().await.unwrap()[0].has_space());
         // Small things still find a place beside the reserve, until that is taken as well.
         let mut number = 2;
         let refused = loop {
-            match node.put_shard(PutShard { room: Room::Free, ..shard(number) }).await {
+            match node.put_shard(PutShard { room: SpaceClass::Free, ..shard(number) }).await {
                 Ok(()) => number += 1,
                 Err(refused) => break refused,
             }
@@ -158,9 +158,9 @@ fn the_reserve_is_for_what_was_taken_on() {
         assert_eq!(refused, NodeError::NoSpace, "rebuilding can wait");
         node.put_shard(shard(number)).await.expect("a seal cannot");
         // Sent before the refusal came back: it waits for the one before it.
-        assert_eq!(append(offset + (1 << 20), Room::Free).await, Err(NodeError::NoSpace));
-        assert_eq!(append(offset + (1 << 20), Room::Reserve).await, Ok(offset));
-        assert_eq!(append(offset, Room::Reserve).await, Ok(offset + (2 << 20)));
+        assert_eq!(append(offset + (1 << 20), SpaceClass::Free).await, Err(NodeError::NoSpace));
+        assert_eq!(append(offset + (1 << 20), SpaceClass::Reserve).await, Ok(offset));
+        assert_eq!(append(offset, SpaceClass::Reserve).await, Ok(offset + (2 << 20)));
     });
 }
 
@@ -173,7 +173,7 @@ fn a_deleted_volume_gives_all_its_space_back_at_once() {
         workload(&node, &mut answered).await.unwrap();
         let incarnation = node.devices().await.unwrap()[0].incarnation;
         let rows = ShardId { segment: segment(77), index: Index(1) };
-        node.append_shard(DEVICE, incarnation, rows, 0, vec![bytes(3, 65536)], Room::Free).await.unwrap();
+        node.append_shard(DEVICE, incarnation, rows, 0, vec![bytes(3, 65536)], SpaceClass::Free).await.unwrap();
         assert!(node.devices().await.unwrap()[0].used > 0);
         let view = RegisterView { volume: VOLUME, generation: Generation(2), set: None, deleted: true };
         node.registered(view).await.unwrap();
@@ -208,7 +208,9 @@ fn an_open_shard_that_is_replaced_gives_its_space_back() {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let incarnation = node.devices().await.unwrap()[0].incarnation;
-        node.append_shard(DEVICE, incarnation, shard(1).shard, 0, vec![bytes(3, 65536)], Room::Free).await.unwrap();
+        node.append_shard(DEVICE, incarnation, shard(1).shard, 0, vec![bytes(3, 65536)], SpaceClass::Free)
+            .await
+            .unwrap();
         node.put_shard(shard(1)).await.unwrap();
         node.verify_shard(DEVICE, shard(1).shard).await.unwrap();
         node.delete_segments(vec![segment(1)]).await.unwrap();

@@ -121,7 +121,9 @@ fn open_shards_that_grow_at_the_same_time_stay_contiguous_on_a_large_disk() {
         let incarnation = node.devices().await.unwrap()[0].incarnation;
         for offset in (0..4 << 20).step_by(1 << 20) {
             for id in [shard(1).shard, shard(2).shard] {
-                node.append_shard(DEVICE, incarnation, id, offset, vec![bytes(1, 1 << 20)], Room::Free).await.unwrap();
+                node.append_shard(DEVICE, incarnation, id, offset, vec![bytes(1, 1 << 20)], SpaceClass::Free)
+                    .await
+                    .unwrap();
             }
         }
         let before = bench.disk.counters().reads;

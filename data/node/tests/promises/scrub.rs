@@ -4,7 +4,7 @@ use crate::{Bench, DEVICE, EIO, bytes, run, segment};
 use xsan_env::memory::{Fault, Keep, Operation};
 use xsan_node::format::{LOG_OFFSET, SUPERBLOCK_OFFSETS};
 use xsan_types::{ShardId, ShardIndex};
-use xsan_wire::node::{NodeApi, Room};
+use xsan_wire::node::{NodeApi, SpaceClass};
 
 #[test]
 fn a_device_whose_superblocks_or_log_have_rotted_opens_again_when_they_are_mended() {
@@ -16,7 +16,7 @@ fn a_device_whose_superblocks_or_log_have_rotted_opens_again_when_they_are_mende
             let node = bench.open(&env).await;
             let incarnation = node.devices().await.unwrap()[0].incarnation;
             let shard = ShardId { segment: segment(3), index: ShardIndex(2) };
-            node.append_shard(DEVICE, incarnation, shard, 0, vec![bytes(1, 65536)], Room::Free).await.unwrap();
+            node.append_shard(DEVICE, incarnation, shard, 0, vec![bytes(1, 65536)], SpaceClass::Free).await.unwrap();
             assert_eq!(node.repair_log(DEVICE).await, Ok(false), "nothing is damaged yet");
             places.iter().for_each(|at| bench.disk.flip_bit(at + 20, 0));
             assert_eq!(node.repair_log(DEVICE).await, Ok(true), "{places:?}");

@@ -68,13 +68,13 @@ fn a_512e_disk_is_written_in_physical_sectors_once_it_is_in_a_cluster() {
 
         let node = open().await;
         let at = member(&node).await.expect("created");
-        assert_eq!(node.append(at, segment(1), 0, bytes(1, 512), Room::Free).await, Ok(512));
+        assert_eq!(node.append(at, segment(1), 0, bytes(1, 512), SpaceClass::Free).await, Ok(512));
         assert_eq!(sector(&node).await, 512);
         assert!(emulated.take_partial_writes() > 0);
 
         node.set_map(&(Arc::new(AnyMap) as Arc<dyn Assignment>));
         assert_eq!(sector(&node).await, 4096);
-        assert_eq!(node.append(at, segment(2), 0, bytes(2, 8192), Room::Free).await, Ok(8192));
+        assert_eq!(node.append(at, segment(2), 0, bytes(2, 8192), SpaceClass::Free).await, Ok(8192));
         node.remove_device(DEVICE).await;
 
         // The choice is stored, and earlier records remain readable.

@@ -54,7 +54,13 @@ impl Guests {
     }
 
     fn append(&self, volume: u64, offset: u64) -> NodeResult<u64> {
-        self.node.append(self.members[volume as usize], name(volume), offset, self.record(volume, offset), Room::Free)
+        self.node.append(
+            self.members[volume as usize],
+            name(volume),
+            offset,
+            self.record(volume, offset),
+            SpaceClass::Free,
+        )
     }
 
     async fn write(&mut self, records: u64) -> Result<(), NodeError> {
@@ -94,7 +100,7 @@ impl Guests {
         for number in [2, 3] {
             let segment = SegmentName { number, ..name(0) };
             for offset in [0, bytes] {
-                self.node.append(self.members[0], segment, offset, super::bytes(0, 4096), Room::Reserve).await?;
+                self.node.append(self.members[0], segment, offset, super::bytes(0, 4096), SpaceClass::Reserve).await?;
             }
         }
         Ok(())
@@ -283,7 +289,7 @@ fn guest_data_that_imitates_a_header_is_not_believed() {
         let replica = xsan_node::format::ReplicaId { volume: VolumeId(0), set: set(1), segment: name(0) };
         let forged = xsan_node::batch::Batch { key: 0, position: 512, sector: 512, appends: vec![(replica, 0, 512)] };
         let append = |at: &MemberRef| {
-            guests.node.append(*at, name(at.volume.0), RECORD, Buf::copied(&forged.encode()), Room::Free)
+            guests.node.append(*at, name(at.volume.0), RECORD, Buf::copied(&forged.encode()), SpaceClass::Free)
         };
         try_join_all(guests.members.iter().map(append)).await.unwrap();
         assert_eq!(guests.node.counters().shared_writes, 2);
@@ -336,7 +342,7 @@ fn shared_writes_on_a_512e_disk_cover_physical_sectors_and_survive_a_power_loss(
 
         // A member that was created with 512-byte sectors still appends them, and these are not shared.
         let small =
-            |at: &MemberRef| node.append(*at, name(at.volume.0), guests.acknowledged, bytes(1, 512), Room::Free);
+            |at: &MemberRef| node.append(*at, name(at.volume.0), guests.acknowledged, bytes(1, 512), SpaceClass::Free);
         try_join_all(guests.members.iter().map(small)).await.unwrap();
         assert_eq!(node.counters().shared_writes, 3);
 

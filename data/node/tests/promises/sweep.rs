@@ -35,7 +35,8 @@ async fn used(env: &Env, sector: u32) -> (Bench, Arc<Node>) {
         let incarnation = node.create_member(request).await.unwrap().incarnation;
         members.push(MemberRef { device: DEVICE, volume, set: set(1), incarnation });
     }
-    let append = |at: MemberRef| node.append(at, journal(at.volume.0), 0, bytes(at.volume.0 as u8, 8192), Room::Free);
+    let append =
+        |at: MemberRef| node.append(at, journal(at.volume.0), 0, bytes(at.volume.0 as u8, 8192), SpaceClass::Free);
     try_join_all(members.into_iter().map(append)).await.unwrap();
     assert!(node.counters().shared_writes > 0);
     let mut copy = node.copy_writer(DEVICE).await.unwrap();

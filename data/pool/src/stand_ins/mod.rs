@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_types::{DeviceId, SegmentName, ShardIndex};
-use xsan_wire::node::{NodeError, PutShard, Room};
+use xsan_wire::node::{NodeError, PutShard, SpaceClass};
 
 /// Between two attempts to add the stand-ins that a segment lacks.
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(30);
@@ -192,8 +192,10 @@ async fn put(
     shard: &Encoded,
     space: Space,
 ) -> Result<(), PutFailure> {
-    let (device, room) =
-        (link.device, if matches!(space, Space::ForCopies(_) | Space::Reserve) { Room::Reserve } else { Room::Free });
+    let (device, room) = (
+        link.device,
+        if matches!(space, Space::ForCopies(_) | Space::Reserve) { SpaceClass::Reserve } else { SpaceClass::Free },
+    );
     let bytes = shard.data.iter().map(|piece| piece.len() as u64).sum();
     let (epoch, data) = (pool.view().map.epoch, shard.data.clone());
     let request = PutShard { device, shard: id_of(segment, index), epoch, hash: shard.hash, data, room };

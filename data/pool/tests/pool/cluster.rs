@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, BufMut, BufPool, Env, OsRuntime};
-use xsan_pool::{DeviceView, HomeStore, Pool, PoolConfig, PoolView, Pools};
+use xsan_pool::{DeviceView, Pool, PoolConfig, PoolView, Pools, VolumeStore};
 use xsan_types::{
     DeviceId, Epoch, Generation, PgId, PoolId, Random, Scheme, SegmentName, ShardId, ShardIndex, VolumeId, crc32c,
 };
@@ -29,16 +29,16 @@ pub fn schemes() -> Vec<Scheme> {
 pub struct Cluster {
     pub env: Env,
     pub pool: Arc<Pool>,
-    pub store: HomeStore,
+    pub store: VolumeStore,
     pub nodes: Vec<Arc<FakeNode>>,
     pub view: PoolView,
 }
 
 /// The store of a volume in this pool.
-pub fn store_of(pool: &Arc<Pool>) -> HomeStore {
+pub fn store_of(pool: &Arc<Pool>) -> VolumeStore {
     let pools = Pools::default();
     pools.add(Arc::clone(pool));
-    HomeStore::new(pools, Arc::clone(pool), Epoch(1))
+    VolumeStore::new(pools, Arc::clone(pool), Epoch(1))
 }
 
 pub fn device(number: usize) -> DeviceId {

@@ -10,7 +10,7 @@ use xsan_types::{
 };
 use xsan_wire::node::{
     AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
-    PutShard, Room, ShardInfo,
+    PutShard, ShardInfo, SpaceClass,
 };
 
 /// Bytes of the device.
@@ -180,7 +180,7 @@ impl NodeApi for FakeNode {
         self.call(|_| false, |state| Ok(CreatedMember { incarnation: state.incarnation, sector: 4096 }))
     }
 
-    fn append(&self, member: MemberRef, _: SegmentName, offset: u64, data: Buf, _: Room) -> NodeResult<u64> {
+    fn append(&self, member: MemberRef, _: SegmentName, offset: u64, data: Buf, _: SpaceClass) -> NodeResult<u64> {
         self.call(
             |stall| stall.appends,
             |state| {
@@ -357,7 +357,7 @@ impl NodeApi for FakeNode {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        _: Room,
+        _: SpaceClass,
     ) -> NodeResult<u64> {
         self.call(
             |stall| stall.appends,

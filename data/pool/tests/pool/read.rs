@@ -1,4 +1,4 @@
-//! Whatever was sealed comes back, with up to m devices away; with more, the error says what to do.
+//! Whatever was sealed comes back, with up to m devices offline; with more, the error says what to do.
 
 use crate::cluster::{Cluster, aligned, device, schemes, segment, unaligned};
 use lsm_block::store::{Check, SegmentRead, SegmentStore, StoreError, WantedBy};

@@ -20,7 +20,7 @@ const UNIT: usize = UNIT_BYTES as usize;
 struct Real {
     env: Env,
     pool: Arc<Pool>,
-    store: xsan_pool::HomeStore,
+    store: xsan_pool::VolumeStore,
     disks: Vec<MemoryDisk>,
     nodes: Vec<Arc<Node>>,
     view: PoolView,

@@ -6,14 +6,14 @@ use futures::FutureExt;
 use lsm_block::store::stand_ins::{id_of, original};
 use lsm_block::store::{CopyOf, Holes, SegmentStore, StoreError};
 use std::sync::Arc;
-use xsan_pool::{HomeStore, Protection, StandIns};
+use xsan_pool::{Protection, StandIns, VolumeStore};
 use xsan_types::{Incarnation, MemberRef, Random, Scheme, SetId, ShardId, ShardIndex};
 
 const BYTES: usize = 300_000;
 
 struct Outage {
     cluster: Cluster,
-    store: HomeStore,
+    store: VolumeStore,
     body: Vec<u8>,
 }
 

@@ -5,8 +5,8 @@ use super::part::{Message, Part};
 use crate::codec::{Malformed, Reader};
 use crate::handshake::Class;
 use crate::node::{
-    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeResult, Priority, PutShard, Room,
-    ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeResult, Priority, PutShard,
+    ShardInfo, SpaceClass,
 };
 use crate::payload::Payload;
 use xsan_env::Buf;
@@ -61,7 +61,7 @@ macro_rules! calls {
 
             /// Writes the fixed part.
             pub fn put(&self, out: &mut Vec<u8>) {
-                let room = implied_room(self.operation());
+                let room = implied_class(self.operation());
                 match self { $(Self::$variant { $($argument),* } => { $($argument.encode(room, out);)* })* }
             }
 
@@ -70,7 +70,7 @@ macro_rules! calls {
             /// # Errors
             /// [`Malformed`]: not what a request of that kind is.
             pub fn get(code: u16, fields: Reader<'_>, payload: Payload) -> Result<Option<Self>, Malformed> {
-                let mut message = Message { fields, payload, implied_room: implied_room(code) };
+                let mut message = Message { fields, payload, implied_class: implied_class(code) };
                 let request = match code {
                     $($number $(| $other_number)? => Self::$variant { $($argument: message.get()?),* },)*
                     _ => return Ok(None),
@@ -95,7 +95,7 @@ macro_rules! calls {
             /// # Errors
             /// [`Malformed`]: not what an answer to that call is.
             pub fn get(code: u16, fields: Reader<'_>, payload: Payload) -> Result<Self, Malformed> {
-                let mut message = Message { fields, payload, implied_room: None };
+                let mut message = Message { fields, payload, implied_class: None };
                 let answer = match code {
                     $($number $(| $other_number)? => message.get::<$answer>()?.wrap(),)*
                     _ => return Err(message.fields.malformed("unknown operation")),
@@ -124,8 +124,8 @@ calls! {
     fn devices() -> Vec<DeviceStatus>;
     #[call(CreateMember, CREATE_MEMBER = 2, Guest, Some(request.device))]
     fn create_member(request: CreateMember) -> CreatedMember;
-    #[call(Append, APPEND = 3, Guest, Some(member.device), APPEND_RESERVE = 21 if *room == Room::Reserve)]
-    fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> u64;
+    #[call(Append, APPEND = 3, Guest, Some(member.device), APPEND_RESERVE = 21 if *room == SpaceClass::Reserve)]
+    fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: SpaceClass) -> u64;
     #[call(Flush, FLUSH = 4, Guest, Some(request.device))]
     fn flush(request: FlushRequest) -> ();
     #[call(Confirm, CONFIRM = 5, Guest, Some(member.device))]
@@ -142,7 +142,7 @@ calls! {
     fn trim_manifest(member: MemberRef, border: u64, undecided: Vec<u64>) -> ();
     #[call(Registered, REGISTERED = 10, Bulk, None)]
     fn registered(view: RegisterView) -> ();
-    #[call(PutShard, PUT_SHARD = 11, Bulk, Some(request.device), PUT_SHARD_FREE = 23 if request.room == Room::Free)]
+    #[call(PutShard, PUT_SHARD = 11, Bulk, Some(request.device), PUT_SHARD_FREE = 23 if request.room == SpaceClass::Free)]
     fn put_shard(request: PutShard) -> ();
     #[call(ReadShard, READ_SHARD = 12, Guest, Some(device))]
     fn read_shard(device: DeviceId, shard: ShardId, offset: u64, length: u32) -> Buf;
@@ -156,9 +156,9 @@ calls! {
     fn delete_segments(segments: Vec<SegmentName>) -> ();
     #[call(ListShards, LIST_SHARDS = 17, Bulk, Some(device))]
     fn list_shards(device: DeviceId, volume: VolumeId, after: Option<ShardId>, limit: u32) -> Vec<ShardInfo>;
-    #[call(AppendShard, APPEND_SHARD = 18, Guest, Some(device), APPEND_SHARD_RESERVE = 22 if *room == Room::Reserve)]
+    #[call(AppendShard, APPEND_SHARD = 18, Guest, Some(device), APPEND_SHARD_RESERVE = 22 if *room == SpaceClass::Reserve)]
     fn append_shard(
-        device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, room: Room,
+        device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, room: SpaceClass,
     ) -> u64;
     #[call(FinishShard, FINISH_SHARD = 19, Guest, Some(device))]
     fn finish_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, bytes: u64, hash: [u8; 32]) -> ();
@@ -176,11 +176,11 @@ calls! {
     ) -> Appended;
 }
 
-/// See [`Message::implied_room`].
-fn implied_room(code: u16) -> Option<Room> {
+/// See [`Message::implied_class`].
+fn implied_class(code: u16) -> Option<SpaceClass> {
     match code {
-        operation::APPEND | operation::APPEND_SHARD | operation::PUT_SHARD_FREE => Some(Room::Free),
-        operation::APPEND_RESERVE | operation::APPEND_SHARD_RESERVE | operation::PUT_SHARD => Some(Room::Reserve),
+        operation::APPEND | operation::APPEND_SHARD | operation::PUT_SHARD_FREE => Some(SpaceClass::Free),
+        operation::APPEND_RESERVE | operation::APPEND_SHARD_RESERVE | operation::PUT_SHARD => Some(SpaceClass::Reserve),
         _ => None,
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::codec::{Field, Malformed, Reader, enumerations, structures};
 use crate::node::{
-    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, Priority, PutShard, Room, ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, Priority, PutShard, ShardInfo, SpaceClass,
 };
 use crate::payload::Payload;
 use xsan_env::Buf;
@@ -13,7 +13,7 @@ pub(super) struct Message<'a> {
     pub fields: Reader<'a>,
     pub payload: Payload,
     /// The space that the number of the operation stands for. The message then has no field for it.
-    pub implied_room: Option<Room>,
+    pub implied_class: Option<SpaceClass>,
 }
 
 impl Message<'_> {
@@ -33,14 +33,14 @@ impl Message<'_> {
 /// An argument or an answer. Bulk bytes are in the payload, and everything else is in the fixed part.
 pub(super) trait Part: Sized {
     /// Appends what belongs to the fixed part.
-    fn encode(&self, _implied_room: Option<Room>, _out: &mut Vec<u8>) {}
+    fn encode(&self, _implied_class: Option<SpaceClass>, _out: &mut Vec<u8>) {}
     /// Moves its bulk bytes to `payload`.
     fn move_bulk(&mut self, _payload: &mut Payload) {}
     fn decode(message: &mut Message<'_>) -> Result<Self, Malformed>;
 }
 
 impl<T: Field> Part for T {
-    fn encode(&self, _: Option<Room>, out: &mut Vec<u8>) {
+    fn encode(&self, _: Option<SpaceClass>, out: &mut Vec<u8>) {
         self.put(out);
     }
     fn decode(message: &mut Message<'_>) -> Result<Self, Malformed> {
@@ -66,14 +66,14 @@ impl Part for Vec<Buf> {
     }
 }
 
-impl Part for Room {
-    fn encode(&self, implied_room: Option<Room>, out: &mut Vec<u8>) {
-        if implied_room.is_none() {
+impl Part for SpaceClass {
+    fn encode(&self, implied_class: Option<SpaceClass>, out: &mut Vec<u8>) {
+        if implied_class.is_none() {
             (*self == Self::Reserve).put(out);
         }
     }
     fn decode(message: &mut Message<'_>) -> Result<Self, Malformed> {
-        match message.implied_room {
+        match message.implied_class {
             Some(room) => Ok(room),
             None => Ok(if message.get()? { Self::Reserve } else { Self::Free }),
         }
@@ -81,8 +81,8 @@ impl Part for Room {
 }
 
 impl Part for AppendMode {
-    fn encode(&self, implied_room: Option<Room>, out: &mut Vec<u8>) {
-        self.room.encode(implied_room, out);
+    fn encode(&self, implied_class: Option<SpaceClass>, out: &mut Vec<u8>) {
+        self.room.encode(implied_class, out);
         self.flush.put(out);
     }
     fn decode(message: &mut Message<'_>) -> Result<Self, Malformed> {
@@ -91,12 +91,12 @@ impl Part for AppendMode {
 }
 
 impl Part for PutShard {
-    fn encode(&self, implied_room: Option<Room>, out: &mut Vec<u8>) {
+    fn encode(&self, implied_class: Option<SpaceClass>, out: &mut Vec<u8>) {
         self.device.put(out);
         self.shard.put(out);
         self.epoch.put(out);
         self.hash.put(out);
-        self.room.encode(implied_room, out);
+        self.room.encode(implied_class, out);
     }
     fn move_bulk(&mut self, payload: &mut Payload) {
         self.data.move_bulk(payload);

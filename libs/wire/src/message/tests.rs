@@ -1,7 +1,7 @@
 use super::*;
 use crate::codec::{Field, Reader, decode};
 use crate::node::{
-    AppendMode, CreateMember, CreatedMember, DeviceStatus, NodeError, Priority, PutShard, Room, ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, NodeError, Priority, PutShard, ShardInfo, SpaceClass,
 };
 use crate::payload::Payload;
 use proptest::prelude::*;
@@ -15,8 +15,8 @@ use xsan_types::{
 struct Dice(Random);
 
 impl Dice {
-    fn room(&mut self) -> Room {
-        if self.word().is_multiple_of(2) { Room::Free } else { Room::Reserve }
+    fn room(&mut self) -> SpaceClass {
+        if self.word().is_multiple_of(2) { SpaceClass::Free } else { SpaceClass::Reserve }
     }
 
     fn word(&mut self) -> u64 {

@@ -109,7 +109,7 @@ impl Session<'_> {
             if drains && !std::mem::replace(&mut self.said_goodbye, true) {
                 self.output.push(&Header::of(Kind::Goodbye), Payload::None, |_| {});
             }
-            let received = !self.ended && self.has_room() && self.receive(context)?;
+            let received = !self.ended && self.has_space() && self.receive(context)?;
             let progress = received | self.collect(context);
             self.pong_if_due(received);
             let expects_more = self.peer.class == Class::Guest && !self.jobs.is_empty();
@@ -175,7 +175,7 @@ impl Session<'_> {
 
     /// Whether another request may be read. Clients keep to half of this; one that does not is not read from, which
     /// bounds what it can make us hold.
-    fn has_room(&self) -> bool {
+    fn has_space(&self) -> bool {
         let limits = &self.shared.endpoint.limits;
         let bytes = self.job_bytes + self.output.bytes() as u64;
         self.jobs.len() + self.arrived.len() < 2 * limits.requests_max as usize && bytes < 2 * limits.bytes_max
@@ -187,7 +187,7 @@ impl Session<'_> {
         let mut progress = false;
         loop {
             progress |= self.take_frames()?;
-            if !self.has_room() {
+            if !self.has_space() {
                 return Ok(progress);
             }
             match self.transport.poll_receive(context, &mut self.input) {
@@ -206,7 +206,7 @@ impl Session<'_> {
     /// Begins what has come, as far as there is room. `true`: there was any.
     fn take_frames(&mut self) -> Result<bool, ConnectError> {
         let mut taken = false;
-        while self.has_room()
+        while self.has_space()
             && let Some(frame) = self.input.next_frame()?
         {
             taken = true;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Stream};
 use xsan_types::{DeviceId, Incarnation};
-use xsan_wire::node::{NodeApi, Room};
+use xsan_wire::node::{NodeApi, SpaceClass};
 use xsan_wire::{Ca, Class, Connect, Limits, Peer, RemoteNode, Server, ServiceId};
 
 /// The TLS records that a client and a server have sent.
@@ -103,8 +103,9 @@ fn a_small_read_bypasses_rows_and_otherwise_shares_their_connection() {
         let (far, pipes) = (pair(&env), Arc::new(Pipes::default()));
         let remote = RemoteNode::new(Peer::new(&endpoint(&env, CLIENT), SERVER, &pipes.connector(&env, &far.server)));
         let read = || remote.read_shard(DeviceId(1), shard(1), 0, 4096);
-        let rows =
-            || remote.append_shard(DeviceId(1), Incarnation(1), shard(2), 0, vec![pattern(256 << 10)], Room::Free);
+        let rows = || {
+            remote.append_shard(DeviceId(1), Incarnation(1), shard(2), 0, vec![pattern(256 << 10)], SpaceClass::Free)
+        };
         assert_eq!(rows().await, Ok(0));
         assert!(read().await.is_ok());
         assert_eq!(pipes.made(), 1);

@@ -3,7 +3,7 @@
 use crate::support::*;
 use std::sync::atomic::Ordering;
 use xsan_types::{DeviceId, Epoch, FlushRequest, Generation, Incarnation, RegisterView, VolumeId};
-use xsan_wire::node::{CreateMember, HoldShard, NodeApi, NodeError, PutShard, Room};
+use xsan_wire::node::{CreateMember, HoldShard, NodeApi, NodeError, PutShard, SpaceClass};
 use xsan_wire::{Ca, Class};
 
 const DEVICE: DeviceId = DeviceId(8 << 70);
@@ -26,7 +26,7 @@ async fn every_call(node: &dyn NodeApi) -> Vec<String> {
         epoch: Epoch(6),
         hash: [7; 32],
         data: pieces,
-        room: Room::Reserve,
+        room: SpaceClass::Reserve,
     };
     let view = RegisterView { volume: VOLUME, generation: Generation(3), set: Some(set()), deleted: true };
     let read = |read: Result<xsan_env::Buf, NodeError>| read.map(|bytes| seen(&[bytes]));
@@ -58,12 +58,12 @@ async fn every_call(node: &dyn NodeApi) -> Vec<String> {
         let data = || pattern(bytes);
         let length = u32::try_from(bytes).expect("small");
         said.extend([
-            format!("{:?}", node.append(member(), segment(1), 4096, data(), Room::Free).await),
+            format!("{:?}", node.append(member(), segment(1), 4096, data(), SpaceClass::Free).await),
             format!("{:?}", node.put_shard(put(vec![data(), data()])).await),
             format!("{:?}", node.repair_shard(DEVICE, shard(1), 8192, data()).await),
             format!(
                 "{:?}",
-                node.append_shard(DEVICE, Incarnation(9), shard(1), 0, vec![data(), data()], Room::Free).await
+                node.append_shard(DEVICE, Incarnation(9), shard(1), 0, vec![data(), data()], SpaceClass::Free).await
             ),
             format!("{:?}", read(node.read_replica(DEVICE, VOLUME, set(), segment(1), 512, length).await)),
             format!("{:?}", read(node.read_shard(DEVICE, shard(1), 4096, length).await)),
@@ -106,7 +106,10 @@ fn every_error_arrives_as_it_was_said() {
             NodeError::Invalid,
         ] {
             *lock(&far.node.error) = Some(error.clone());
-            assert_eq!(far.remote.append(member(), segment(1), 0, pattern(4096), Room::Free).await, Err(error.clone()));
+            assert_eq!(
+                far.remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free).await,
+                Err(error.clone())
+            );
             assert_eq!(far.remote.devices().await, Err(error));
         }
     });
@@ -117,7 +120,7 @@ fn calls_begin_in_the_order_in_which_they_were_made_even_if_nobody_polls() {
     run(|env| async move {
         let far = pair(&env);
         let calls: Vec<_> = (0..200)
-            .map(|offset| far.remote.append(member(), segment(1), offset * 512, pattern(512), Room::Free))
+            .map(|offset| far.remote.append(member(), segment(1), offset * 512, pattern(512), SpaceClass::Free))
             .collect();
         far.node.begun(200).await;
         let order: Vec<String> = lock(&far.node.log).clone();
@@ -142,7 +145,7 @@ fn a_client_keeps_to_the_servers_window_and_everything_is_answered() {
         let far = pair_of(&endpoint(&env, CLIENT), &endpoint(&env, SERVER).with_limits(narrow));
         far.node.held.send_replace(true);
         let calls: Vec<_> =
-            (0..20).map(|_| far.remote.append(member(), segment(1), 0, pattern(4096), Room::Free)).collect();
+            (0..20).map(|_| far.remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free)).collect();
         far.node.begun(3).await;
         for _ in 0..1000 {
             xsan_env::yield_now().await;
@@ -153,7 +156,7 @@ fn a_client_keeps_to_the_servers_window_and_everything_is_answered() {
             assert_eq!(call.await, Ok(4096));
         }
         // Larger than the window: alone it goes all the same.
-        assert_eq!(far.remote.append(member(), segment(1), 0, pattern(1 << 20), Room::Free).await, Ok(1 << 20));
+        assert_eq!(far.remote.append(member(), segment(1), 0, pattern(1 << 20), SpaceClass::Free).await, Ok(1 << 20));
         assert!(matches!(far.peer.state(Class::Guest), xsan_wire::LinkState::Up));
     });
 }

@@ -14,7 +14,8 @@ use xsan_wire::frame::{Bounds, FLAG_PIECES, Header, Input, Kind, Output, Payload
 use xsan_wire::handshake::{Hello, Welcome};
 use xsan_wire::message::{NodeAnswer, NodeRequest, operation};
 use xsan_wire::node::{
-    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeError, Priority, PutShard, Room, ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeError, Priority, PutShard, ShardInfo,
+    SpaceClass,
 };
 use xsan_wire::payload::Payload;
 use xsan_wire::{Class, Refusal};
@@ -39,7 +40,7 @@ fn requests() -> Vec<NodeRequest> {
         Ask::CreateMember {
             request: CreateMember { device, volume, set: set(), manifest: vec![sealed(1), sealed(2)] },
         },
-        Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), room: Room::Free },
+        Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), room: SpaceClass::Free },
         Ask::Flush {
             request: FlushRequest {
                 device,
@@ -62,7 +63,7 @@ fn requests() -> Vec<NodeRequest> {
                 epoch: Epoch(3),
                 hash: [0xab; 32],
                 data: vec![data()],
-                room: Room::Reserve,
+                room: SpaceClass::Reserve,
             },
         },
         Ask::ReadShard { device, shard: shard(1), offset: 8192, length: 4096 },
@@ -77,18 +78,18 @@ fn requests() -> Vec<NodeRequest> {
             shard: shard(1),
             offset: 65_536,
             data: vec![data()],
-            room: Room::Free,
+            room: SpaceClass::Free,
         },
         Ask::FinishShard { device, incarnation: Incarnation(99), shard: shard(1), bytes: 65_540, hash: [0xcd; 32] },
         Ask::HoldShard { request: HoldShard { device, shard: shard(2), epoch: Epoch(4), hash: [0xce; 32] } },
-        Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), room: Room::Reserve },
+        Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), room: SpaceClass::Reserve },
         Ask::AppendShard {
             device,
             incarnation: Incarnation(99),
             shard: shard(1),
             offset: 65_536,
             data: vec![data()],
-            room: Room::Reserve,
+            room: SpaceClass::Reserve,
         },
         Ask::PutShard {
             request: PutShard {
@@ -97,7 +98,7 @@ fn requests() -> Vec<NodeRequest> {
                 epoch: Epoch(3),
                 hash: [0xab; 32],
                 data: vec![data()],
-                room: Room::Free,
+                room: SpaceClass::Free,
             },
         },
         Ask::PutShardWith {
@@ -107,7 +108,7 @@ fn requests() -> Vec<NodeRequest> {
                 epoch: Epoch(3),
                 hash: [0xab; 32],
                 data: vec![data()],
-                room: Room::Reserve,
+                room: SpaceClass::Reserve,
             },
             priority: Priority::Rebuild,
         },
@@ -273,7 +274,8 @@ fn version_2_under_tls_is_written_as_frozen() {
 #[test]
 fn the_calls_of_version_3_are_written_as_frozen() {
     let (device, incarnation, data) = (DeviceId(7), Incarnation(99), Buf::copied(b"bulk"));
-    let [flushed, plain] = [(Room::Free, true), (Room::Reserve, false)].map(|(room, flush)| AppendMode { room, flush });
+    let [flushed, plain] =
+        [(SpaceClass::Free, true), (SpaceClass::Reserve, false)].map(|(room, flush)| AppendMode { room, flush });
     let requests = vec![
         NodeRequest::AppendWith {
             member: member(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Listener, Stream, workers};
 use xsan_types::NodeId;
-use xsan_wire::node::{NodeApi, Room};
+use xsan_wire::node::{NodeApi, SpaceClass};
 use xsan_wire::{Class, Connect, Peer, PeerInfo, Server, Service, ServiceError, ServiceId, Services};
 
 /// Responds with the number of the worker that serves the request, or with nothing on the control thread.
@@ -72,7 +72,7 @@ fn windows_shrink_as_the_cluster_grows() {
         // The lane has 0.9 MiB, and one device can borrow half of 2.6 MiB.
         client.set_peers(100);
         pair.node.held.send_replace(true);
-        let append = |number| pair.remote.append(member(), segment(number), 0, pattern(1 << 20), Room::Free);
+        let append = |number| pair.remote.append(member(), segment(number), 0, pattern(1 << 20), SpaceClass::Free);
         let appends = futures::future::try_join_all((0..5).map(append));
         pair.node.begun(1 + 2).await;
         for _ in 0..1000 {

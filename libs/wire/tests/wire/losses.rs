@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_types::DeviceId;
-use xsan_wire::node::{NodeApi, NodeError, Room};
+use xsan_wire::node::{NodeApi, NodeError, SpaceClass};
 use xsan_wire::{Class, Endpoint, Limits, LinkState, Peer, RemoteNode, Server, Services};
 
 const SHORT: Duration = Duration::from_millis(60);
@@ -29,7 +29,8 @@ fn a_connection_lost_in_the_middle_is_unavailable_and_the_next_call_works() {
     run(|env| async move {
         let (node, pipes, remote) = piped(&env, &endpoint(&env, CLIENT));
         node.held.send_replace(true);
-        let calls: Vec<_> = (0..5).map(|_| remote.append(member(), segment(1), 0, pattern(4096), Room::Free)).collect();
+        let calls: Vec<_> =
+            (0..5).map(|_| remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free)).collect();
         node.begun(5).await;
         pipes.set(0, Flow::Cut);
         for call in calls {
@@ -38,7 +39,7 @@ fn a_connection_lost_in_the_middle_is_unavailable_and_the_next_call_works() {
         node.held.send_replace(false);
         // What was begun was not given up with the connection.
         node.ended(5).await;
-        assert_eq!(remote.append(member(), segment(1), 0, pattern(4096), Room::Free).await, Ok(4096));
+        assert_eq!(remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free).await, Ok(4096));
         assert_eq!(pipes.made(), 2);
     });
 }
@@ -50,14 +51,17 @@ fn a_deadline_that_passes_is_unavailable_and_the_late_answer_is_ignored() {
         let (node, pipes, remote) = piped(&env, &endpoint(&env, CLIENT).with_limits(hasty));
         node.held.send_replace(true);
         let asked_at = env.now();
-        assert_eq!(remote.append(member(), segment(1), 0, pattern(512), Room::Free).await, Err(NodeError::Unavailable));
+        assert_eq!(
+            remote.append(member(), segment(1), 0, pattern(512), SpaceClass::Free).await,
+            Err(NodeError::Unavailable)
+        );
         assert!(env.now().since(asked_at) >= SHORT);
         // The late answer and the new ones come over the same connection.
         node.held.send_replace(false);
         node.ended(1).await;
         let mut answered = 0;
         while answered < 10 {
-            match remote.append(member(), segment(1), answered * 4096, pattern(4096), Room::Free).await {
+            match remote.append(member(), segment(1), answered * 4096, pattern(4096), SpaceClass::Free).await {
                 Ok(length) => {
                     assert_eq!(length, answered * 4096 + 4096, "each call has its own answer");
                     answered += 1;
@@ -90,10 +94,10 @@ fn a_request_given_up_with_its_connection_never_begins_after_a_newer_one() {
         assert_eq!(remote.confirm(member()).await, Ok(()));
         pipes.set(0, Flow::Stalled);
         assert_eq!(
-            remote.append(member(), segment(1), 0, pattern(4096), Room::Free).await,
+            remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free).await,
             Err(NodeError::Unavailable)
         );
-        assert_eq!(remote.append(member(), segment(1), 4096, pattern(4096), Room::Free).await, Ok(8192));
+        assert_eq!(remote.append(member(), segment(1), 4096, pattern(4096), SpaceClass::Free).await, Ok(8192));
         // Now the old one arrives.
         pipes.set(0, Flow::Open);
         for _ in 0..1000 {
@@ -110,7 +114,7 @@ fn a_silent_connection_is_given_up_and_a_slow_node_is_not() {
         let (node, pipes, remote) = piped(&env, &alert);
         // Slow: the node answers late, but its process says that it is there.
         node.held.send_replace(true);
-        let slow = remote.append(member(), segment(1), 0, pattern(4096), Room::Free);
+        let slow = remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free);
         node.begun(1).await;
         env.sleep(12 * SHORT).await;
         assert!(matches!(remote.peer().state(Class::Guest), LinkState::Up));
@@ -120,11 +124,11 @@ fn a_silent_connection_is_given_up_and_a_slow_node_is_not() {
         pipes.set(0, Flow::Stalled);
         let asked_at = env.now();
         assert_eq!(
-            remote.append(member(), segment(1), 0, pattern(4096), Room::Free).await,
+            remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free).await,
             Err(NodeError::Unavailable)
         );
         assert!(env.now().since(asked_at) < PATIENCE, "long before the deadline");
-        assert_eq!(remote.append(member(), segment(1), 4096, pattern(4096), Room::Free).await, Ok(8192));
+        assert_eq!(remote.append(member(), segment(1), 4096, pattern(4096), SpaceClass::Free).await, Ok(8192));
         assert_eq!(pipes.made(), 2);
     });
 }
@@ -136,7 +140,7 @@ fn a_connection_is_kept_while_a_request_crosses_a_slow_link() {
         let (_node, pipes, remote) = piped(&env, &alert);
         assert_eq!(remote.confirm(member()).await, Ok(()));
         pipes.set(0, Flow::Slow);
-        assert_eq!(remote.append(member(), segment(1), 0, pattern(1 << 20), Room::Free).await, Ok(1 << 20));
+        assert_eq!(remote.append(member(), segment(1), 0, pattern(1 << 20), SpaceClass::Free).await, Ok(1 << 20));
     });
 }
 
@@ -151,7 +155,7 @@ fn a_stalled_bulk_connection_does_not_delay_guests() {
         // More than all buffers on the way take.
         let repairs: Vec<_> = (0..8).map(|_| remote.repair_shard(DeviceId(1), shard(1), 0, pattern(1 << 20))).collect();
         for offset in 0..100 {
-            let appended = remote.append(member(), segment(1), offset * 4096, pattern(4096), Room::Free).await;
+            let appended = remote.append(member(), segment(1), offset * 4096, pattern(4096), SpaceClass::Free).await;
             assert_eq!(appended, Ok(offset * 4096 + 4096));
         }
         assert_eq!(node.asked(), 102, "no repair has arrived");
@@ -201,7 +205,7 @@ fn a_stopping_server_answers_what_it_began_and_begins_nothing_new() {
     run(|env| async move {
         let far = pair(&env);
         far.node.held.send_replace(true);
-        let begun = far.remote.append(member(), segment(1), 0, pattern(4096), Room::Free);
+        let begun = far.remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free);
         far.node.begun(1).await;
         let (server, node) = (far.server.clone(), Arc::clone(&far.node));
         let stop = env.spawn("stop", async move { server.stop(PATIENCE).await });
@@ -209,7 +213,7 @@ fn a_stopping_server_answers_what_it_began_and_begins_nothing_new() {
         for _ in 0..20 {
             xsan_env::yield_now().await;
         }
-        let late = far.remote.append(member(), segment(1), 4096, pattern(4096), Room::Free);
+        let late = far.remote.append(member(), segment(1), 4096, pattern(4096), SpaceClass::Free);
         for _ in 0..20 {
             xsan_env::yield_now().await;
         }
@@ -238,14 +242,14 @@ fn a_cut_node_is_gone_and_comes_back_by_itself() {
     run(|env| async move {
         let far = pair(&env);
         far.node.held.send_replace(true);
-        let call = far.remote.append(member(), segment(1), 0, pattern(4096), Room::Free);
+        let call = far.remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free);
         far.node.begun(1).await;
         far.server.cut(CLIENT);
         assert_eq!(call.await, Err(NodeError::Unavailable));
         far.node.held.send_replace(false);
         // The connection was cut, the call was not.
         far.node.ended(1).await;
-        assert_eq!(far.remote.append(member(), segment(1), 0, pattern(4096), Room::Free).await, Ok(4096));
+        assert_eq!(far.remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free).await, Ok(4096));
     });
 }
 
@@ -254,7 +258,7 @@ fn dropping_a_peer_fails_what_it_waits_for_and_leaves_no_connection() {
     run(|env| async move {
         let Pair { node, server, direct, peer, remote } = pair(&env);
         node.held.send_replace(true);
-        let call = remote.append(member(), segment(1), 0, pattern(4096), Room::Free);
+        let call = remote.append(member(), segment(1), 0, pattern(4096), SpaceClass::Free);
         node.begun(1).await;
         drop((remote, peer));
         assert_eq!(call.await, Err(NodeError::Unavailable));
@@ -286,7 +290,7 @@ fn calls_from_many_threads_over_connections_that_are_cut_all_end_and_none_gets_a
                         let bytes = usize::try_from((caller * 4096 * (done % 7 + 1)) % 100_000 + 512).expect("small");
                         let offset = caller << 32 | done << 16;
                         let both = tokio::join!(
-                            remote.append(member(), segment(caller), offset, pattern(bytes), Room::Free),
+                            remote.append(member(), segment(caller), offset, pattern(bytes), SpaceClass::Free),
                             remote.read_shard(DeviceId(1), shard(caller), 0, u32::try_from(bytes).expect("small")),
                         );
                         match both {

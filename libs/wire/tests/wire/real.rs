@@ -6,7 +6,7 @@ use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Env, Listener, MemoryDisk, Stream};
 use xsan_node::{DeviceHandle, DeviceIdentity, MemoryIndex, Node, NodeConfig};
 use xsan_types::{DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, MemberState, VolumeId};
-use xsan_wire::node::{CreateMember, NodeApi, NodeError, PutShard, Room};
+use xsan_wire::node::{CreateMember, NodeApi, NodeError, PutShard, SpaceClass};
 use xsan_wire::{Ca, Connect, Peer, RemoteNode, Server, Services};
 
 const DEVICE: DeviceId = DeviceId(7);
@@ -52,9 +52,9 @@ async fn member_promises(remote: &RemoteNode) -> MemberRef {
     let create = CreateMember { device: DEVICE, volume, set: set(), manifest: vec![sealed(90)] };
     let made = remote.create_member(create).await.expect("made");
     let at = MemberRef { device: DEVICE, volume, set: set(), incarnation: made.incarnation };
-    assert_eq!(remote.append(at, segment(1), 0, pattern(4096), Room::Free).await, Ok(4096));
-    assert_eq!(remote.append(at, segment(1), 4096, pattern(65_536), Room::Free).await, Ok(69_632));
-    assert_eq!(remote.append(at, segment(1), 100, pattern(512), Room::Free).await, Err(NodeError::Invalid));
+    assert_eq!(remote.append(at, segment(1), 0, pattern(4096), SpaceClass::Free).await, Ok(4096));
+    assert_eq!(remote.append(at, segment(1), 4096, pattern(65_536), SpaceClass::Free).await, Ok(69_632));
+    assert_eq!(remote.append(at, segment(1), 100, pattern(512), SpaceClass::Free).await, Err(NodeError::Invalid));
     let flush = FlushRequest {
         device: DEVICE,
         incarnation: made.incarnation,
@@ -75,7 +75,7 @@ async fn close_promises(remote: &RemoteNode, at: MemberRef) {
     let closed = remote.close(DEVICE, at.volume, Generation(9)).await.expect("closed");
     assert_eq!((closed[0].state, closed[0].manifest.as_slice()), (MemberState::Live, &[sealed(90)][..]));
     assert_eq!(closed[0].replicas[0].complete, 69_632);
-    assert_eq!(remote.append(at, segment(1), 69_632, pattern(512), Room::Free).await, Err(NodeError::Closed));
+    assert_eq!(remote.append(at, segment(1), 69_632, pattern(512), SpaceClass::Free).await, Err(NodeError::Closed));
 }
 
 async fn shard_promises(remote: &RemoteNode, incarnation: Incarnation) {
@@ -83,7 +83,8 @@ async fn shard_promises(remote: &RemoteNode, incarnation: Incarnation) {
     let data = pattern((2 << 20) + 8192);
     let hash = *blake3::hash(&data).as_bytes();
     let pieces = vec![data.slice(..1 << 20), data.slice(1 << 20..)];
-    let put = PutShard { device: DEVICE, shard: shard(4), epoch: Epoch(1), hash, data: pieces, room: Room::Reserve };
+    let put =
+        PutShard { device: DEVICE, shard: shard(4), epoch: Epoch(1), hash, data: pieces, room: SpaceClass::Reserve };
     assert_eq!(remote.put_shard(put).await, Ok(()));
     let read = remote.read_shard(DEVICE, shard(4), 1 << 20, (1 << 20) + 8192).await.expect("read");
     assert_eq!(*read, data[1 << 20..]);
@@ -92,7 +93,7 @@ async fn shard_promises(remote: &RemoteNode, incarnation: Incarnation) {
     assert_eq!((info.bytes, info.hash, info.open), (data.len() as u64, hash, false));
     assert_eq!(remote.read_shard(DEVICE, shard(5), 0, 4096).await.err(), Some(NodeError::NotFound));
     let open = vec![pattern(65_536)];
-    assert_eq!(remote.append_shard(DEVICE, incarnation, shard(6), 0, open, Room::Free).await, Ok(65_536));
+    assert_eq!(remote.append_shard(DEVICE, incarnation, shard(6), 0, open, SpaceClass::Free).await, Ok(65_536));
     let hash = *blake3::hash(&pattern(65_536)).as_bytes();
     assert_eq!(remote.finish_shard(DEVICE, incarnation, shard(6), 65_536, hash).await, Ok(()));
     let listed = remote.list_shards(DEVICE, VolumeId(1), None, 10).await.expect("listed");

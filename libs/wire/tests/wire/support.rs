@@ -13,7 +13,8 @@ use xsan_types::{
 };
 use xsan_wire::frame::{Header, Output};
 use xsan_wire::node::{
-    CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, PutShard, Room, ShardInfo,
+    CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, PutShard, ShardInfo,
+    SpaceClass,
 };
 use xsan_wire::payload::Payload;
 use xsan_wire::{Ca, Connect, Endpoint, Limits, NodeKey, Peer, RemoteNode, Server, Services, Tls};
@@ -281,7 +282,14 @@ impl NodeApi for Recorder {
     fn create_member(&self, request: CreateMember) -> NodeResult<CreatedMember> {
         self.answer(format!("{request:?}"), CreatedMember { incarnation: Incarnation(99), sector: 512 })
     }
-    fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, _: Room) -> NodeResult<u64> {
+    fn append(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        _: SpaceClass,
+    ) -> NodeResult<u64> {
         let length = offset + data.len() as u64;
         self.answer(format!("append {member:?} {segment:?} {offset} {}", seen(&[data])), length)
     }
@@ -363,7 +371,7 @@ impl NodeApi for Recorder {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        _: Room,
+        _: SpaceClass,
     ) -> NodeResult<u64> {
         let asked = format!("append_shard {device} {incarnation} {shard} {offset} {}", seen(&data));
         self.answer(asked, offset)

@@ -141,7 +141,7 @@ impl Line {
 pub(super) struct Segments {
     origins: Origins,
     /// The pool of new segments; `None`: nobody has said.
-    home: Option<PoolId>,
+    target_pool: Option<PoolId>,
     index_pool: Option<PoolId>,
     /// Data segments by number.
     lines: Vec<Line>,
@@ -302,8 +302,8 @@ impl Segments {
         is_new
     }
 
-    pub fn set_home(&mut self, home: PoolId, index_pool: Option<PoolId>) {
-        (self.home, self.index_pool) = (Some(home), index_pool);
+    pub fn set_target_pool(&mut self, target_pool: PoolId, index_pool: Option<PoolId>) {
+        (self.target_pool, self.index_pool) = (Some(target_pool), index_pool);
         self.running = self.sum_of_all_lines();
         self.elsewhere = self.count_elsewhere();
     }
@@ -312,9 +312,10 @@ impl Segments {
         self.elsewhere
     }
 
-    /// Whether it is the volume's own, and not at home.
+    /// Whether it is the volume's own, and not in its target pool.
     fn is_elsewhere(&self, number: u64, pg: PgId) -> bool {
-        self.home.is_some_and(|home| pg.pool != home && Some(pg.pool) != self.index_pool) && self.origins.is_own(number)
+        self.target_pool.is_some_and(|target_pool| pg.pool != target_pool && Some(pg.pool) != self.index_pool)
+            && self.origins.is_own(number)
     }
 
     /// Whether the volume may move the blocks of a segment to a pack. Pinned data stays in a former pool

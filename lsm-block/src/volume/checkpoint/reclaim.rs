@@ -2,7 +2,7 @@
 //!
 //! A volume stops depending on another volume or pool at the same point, so that is published here too.
 
-use super::target_pool::TargetPool;
+use super::target_pool::TargetTracker;
 use crate::volume::clean::CleanEvent;
 use crate::volume::context::{Context, Event};
 use crate::volume::shared::count;
@@ -22,7 +22,7 @@ struct Deletion {
     names: Vec<SegmentName>,
     /// The checkpoint that dropped them lists no segment of another volume.
     is_flat: bool,
-    /// See [`TargetPool::settled`].
+    /// See [`TargetTracker::settled`].
     settled: Option<u64>,
 }
 
@@ -31,7 +31,7 @@ struct Deletion {
 pub struct Reclaimer {
     queue: VecDeque<Deletion>,
     has_timer: bool,
-    pub target_pool: TargetPool,
+    pub target_pool: TargetTracker,
 }
 
 impl Reclaimer {

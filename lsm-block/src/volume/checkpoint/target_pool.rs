@@ -1,22 +1,22 @@
 //! Tracks the pool that receives new segments (docs/design/index.md#changing-pools), and whether a checkpoint has completed the move to it.
 //! The pool may change while the volume is served. The cleaner copies the data that is in other pools.
 
-use crate::store::Home;
+use crate::store::TargetPool;
 use crate::volume::shared::Shared;
 
 #[derive(Default)]
-pub struct TargetPool {
-    current: Home,
+pub struct TargetTracker {
+    current: TargetPool,
     /// Segments from this number on are certainly in the target pool.
     since: u64,
     /// The border of the last registered checkpoint, which decides all names below it.
     border: u64,
 }
 
-impl TargetPool {
+impl TargetTracker {
     /// Reads the target pool from the store, and returns whether it has changed.
     pub fn update(&mut self, shared: &Shared) -> bool {
-        let target = shared.store.home();
+        let target = shared.store.target_pool();
         if self.current == target {
             return false;
         }

@@ -64,7 +64,7 @@ impl Cleaner {
             (true, false) => index.unwanted(skipped, bytes_max),
             // When space is short, only data that takes less of it in the target pool is moved.
             (true, true) => {
-                index.saving(skipped, bytes_max, |pool| store.overhead(store.home().pool) < store.overhead(pool))
+                index.saving(skipped, bytes_max, |pool| store.overhead(store.target_pool().pool) < store.overhead(pool))
             }
         };
         let sparse_blocks = shared.tuning.segment_bytes / BLOCK_BYTES / SPARSE_DIVISOR;

@@ -27,9 +27,9 @@ pub(super) enum Purpose {
 
 impl Cleaner {
     fn cleanable(&self, shared: &Shared, limits: PassLimits, of: Sample) -> Vec<Cleanable> {
-        let (mut all, home) = (shared.index.cleanable(of), shared.store.home().pool);
+        let (mut all, target_pool) = (shared.index.cleanable(of), shared.store.target_pool().pool);
         let is_skipped = |number| self.emptied.contains(&number) || self.unreadable.contains(&number);
-        all.retain(|one| one.pg.pool == home && one.bytes <= limits.space_bytes_max && !is_skipped(one.number));
+        all.retain(|one| one.pg.pool == target_pool && one.bytes <= limits.space_bytes_max && !is_skipped(one.number));
         all
     }
 

@@ -42,9 +42,11 @@ impl Cleaner {
     }
 
     fn victims_among(&self, shared: &Shared, limits: PassLimits, admits: impl Fn(SegmentName) -> bool) -> Vec<u64> {
-        let (index, store, home) = (&shared.index, &shared.store, shared.store.home().pool);
+        let (index, store, target_pool) = (&shared.index, &shared.store, shared.store.target_pool().pool);
         // In a pool with more overhead, a copy may take more space than its source.
-        let grows = |pool| pool != home && self.is_under_pressure() && store.overhead(home) > store.overhead(pool);
+        let grows = |pool| {
+            pool != target_pool && self.is_under_pressure() && store.overhead(target_pool) > store.overhead(pool)
+        };
         let is_kept = |number| self.kept_below.is_some_and(|first_freed| number < first_freed);
         let awaits_merge = self.emptied.iter().filter(|number| !index.frees_by_packing(**number));
         let skipped = awaits_merge.chain(&self.unreadable).copied().collect();

@@ -26,8 +26,8 @@ pub enum OpenSegment {
     /// In memory, by record.
     Journal { records: Vec<RecordMemory>, tags: Tags },
     /// On the devices, in rows (P9). Bands of small writes are `kept` in memory as well, in their order.
-    /// It is `stranded` from when its seal fails to read it back.
-    Rows { name: SegmentName, segment_bytes: u64, kept: Vec<(Band, Buf)>, stranded: Option<Moment>, tags: Tags },
+    /// It is `unreadable` from when its seal fails to read it back.
+    Rows { name: SegmentName, segment_bytes: u64, kept: Vec<(Band, Buf)>, unreadable: Option<Moment>, tags: Tags },
 }
 
 impl OpenSegment {
@@ -103,16 +103,16 @@ impl OpenSegments {
         kept.iter().map(|(_, bytes)| bytes.len()).sum()
     }
 
-    pub fn note_stranded(&self, name: SegmentName, now: Moment) {
-        if let Some(OpenSegment::Rows { stranded, .. }) = self.segments().get_mut(&name.number) {
-            stranded.get_or_insert(now);
+    pub fn note_unreadable(&self, name: SegmentName, now: Moment) {
+        if let Some(OpenSegment::Rows { unreadable, .. }) = self.segments().get_mut(&name.number) {
+            unreadable.get_or_insert(now);
         }
     }
 
-    /// Row segments that are stranded, and since when. They count as missing every position.
-    pub fn stranded(&self) -> Vec<(SegmentName, Moment)> {
+    /// Row segments that are unreadable, and since when. They count as missing every position.
+    pub fn unreadable(&self) -> Vec<(SegmentName, Moment)> {
         let name = |segment: &OpenSegment| match segment {
-            OpenSegment::Rows { name, stranded: Some(since), .. } => Some((*name, *since)),
+            OpenSegment::Rows { name, unreadable: Some(since), .. } => Some((*name, *since)),
             _ => None,
         };
         self.segments().values().filter_map(name).collect()

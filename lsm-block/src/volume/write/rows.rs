@@ -127,7 +127,7 @@ impl Writer {
             name: rows.name,
             segment_bytes: 0,
             kept: Vec::new(),
-            stranded: None,
+            unreadable: None,
             tags: Tags::default(),
         };
         self.shared.open.insert(number, open);

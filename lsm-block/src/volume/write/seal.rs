@@ -331,7 +331,7 @@ impl RowSeal {
         let store = &*self.shared.store;
         let read = self.rows().read(store, blocks).await;
         if read.is_err() {
-            self.shared.open.note_stranded(self.name, self.shared.env.now());
+            self.shared.open.note_unreadable(self.name, self.shared.env.now());
         }
         match read {
             Err(StoreError::NotFound)

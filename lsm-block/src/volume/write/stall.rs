@@ -78,8 +78,8 @@ impl Writer {
         if let Some((since, reason)) = self.sets.waits_for() {
             return (since.unwrap_or(began), reason);
         }
-        if let Some(&(_, since)) = self.shared.open.stranded().first() {
-            return (since, crate::volume::shared::STRANDED.to_owned());
+        if let Some(&(_, since)) = self.shared.open.unreadable().first() {
+            return (since, crate::volume::shared::UNREADABLE_ROWS.to_owned());
         }
         let sealing = self.sealing();
         let segments = if sealing == 1 { "segment waits for its seal" } else { "segments wait for their seals" };

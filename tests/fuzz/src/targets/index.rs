@@ -9,7 +9,7 @@ use crate::{Dice, Outcome, Target, shape_of};
 use lsm_block::index::{Change, Found, Index, IndexError, PageCache, Place, Upkeep};
 use lsm_block::segment::Band;
 use lsm_block::segment::tags::Protection;
-use lsm_block::store::{Cooling, CopyOf, GroupLoss, Home, Permit, PoolSpace, Work};
+use lsm_block::store::{Cooling, CopyOf, GroupLoss, Permit, PoolSpace, TargetPool, Work};
 use lsm_block::{Holes, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult};
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -177,8 +177,8 @@ impl SegmentStore for Shelf {
     fn overhead(&self, _: PoolId) -> f64 {
         1.0
     }
-    fn home(&self) -> Home {
-        Home::default()
+    fn target_pool(&self) -> TargetPool {
+        TargetPool::default()
     }
     fn data_shards(&self, _: PgId) -> usize {
         1

@@ -4,7 +4,7 @@ use super::features::{Feature, Features};
 use super::fleet::{Fleet, POOL, TENANT};
 use super::story::Story;
 use crate::executor::Dice;
-use raft_meta::HomeCommand;
+use raft_meta::PoolCommand;
 use serde_json::{Value, json};
 use std::future::pending;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ impl Changes {
         if self.features.has(Feature::Homes) {
             let pool = self.fleet.view().pool_named(POOL).expect("it was made").id;
             for seat in self.fleet.seats() {
-                self.fleet.command(HomeCommand::Change { volume: seat.volume.id, pool }.into()).await;
+                self.fleet.command(PoolCommand::Change { volume: seat.volume.id, pool }.into()).await;
             }
             let have_moved = || async {
                 let view = self.fleet.view();
@@ -130,7 +130,7 @@ impl Changes {
                 (&seats[dice.below(seats.len() as u64) as usize].volume, self.pools()[dice.below(2) as usize]);
             // A daemon that has just started may not know it yet.
             let Some(pool) = daemon.host.view().pool_named(name).map(|pool| pool.id) else { continue };
-            let change = daemon.host.propose(HomeCommand::Change { volume: volume.id, pool }.into());
+            let change = daemon.host.propose(PoolCommand::Change { volume: volume.id, pool }.into());
             let outcome = self.fleet.env.timeout(ATTEMPT_FOR, change).await;
             self.fleet.executor.note(|| format!("{} moves to pool {name}: {outcome:?}", volume.name));
         }

@@ -165,7 +165,7 @@ impl Healing {
     /// Until the map has forgotten them.
     async fn give_up(&self, devices: [DeviceId; 2]) {
         if self.fleet.canary == Canary::GivenUpIsAway {
-            self.fleet.command(Command::SetAside { devices: devices.into(), epoch: self.fleet.view().epoch }).await;
+            self.fleet.command(Command::AutoOut { devices: devices.into(), epoch: self.fleet.view().epoch }).await;
         } else {
             for device in devices {
                 self.fleet.command(Command::LoseDevice { device }).await;
@@ -199,7 +199,7 @@ impl Healing {
     async fn lose(&mut self, machine: &Machine) {
         self.story.note(|| format!("{} is lost", machine.name()));
         self.story.power_off(machine).await;
-        self.until("no rebuild begins", |_| self.fleet.view().set_aside.contains(&machine.device())).await;
+        self.until("no rebuild begins", |_| self.fleet.view().auto_out.contains(&machine.device())).await;
     }
 
     /// The disk of a host other than those that are `gone` dies as soon as status allows it.

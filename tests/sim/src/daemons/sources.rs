@@ -33,12 +33,12 @@ const COPIED_WITHIN: Duration = Duration::from_secs(180);
 pub(super) struct Archive {
     env: Env,
     objects: Mutex<BTreeMap<String, Vec<u8>>>,
-    is_away: AtomicBool,
+    is_offline: AtomicBool,
 }
 
 impl Archive {
     pub fn new(env: &Env) -> Arc<Self> {
-        Arc::new(Self { env: env.clone(), objects: Mutex::default(), is_away: AtomicBool::new(false) })
+        Arc::new(Self { env: env.clone(), objects: Mutex::default(), is_offline: AtomicBool::new(false) })
     }
 
     /// Whether this run has volumes with a source.
@@ -57,7 +57,7 @@ impl Archive {
     ) -> BoxFuture<'_, Result<T, StoreError>> {
         Box::pin(async move {
             self.env.sleep(ROUND_TRIP + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND)).await;
-            if self.is_away.load(Ordering::Relaxed) {
+            if self.is_offline.load(Ordering::Relaxed) {
                 let (name, kind) = (PLACE.to_owned(), ErrorKind::Unavailable);
                 return Err(StoreError { action: "reach", name, kind, source: "connection refused".into() });
             }
@@ -175,7 +175,7 @@ pub(super) async fn seat_guests(story: &mut Story) {
 async fn source_is_away(story: &mut Story) {
     let (fleet, machine, away) = (Arc::clone(&story.fleet), story.host(), story.some_time());
     story.note(|| format!("the source is away, and the daemon of {} is killed", machine.name()));
-    fleet.archive.is_away.store(true, Ordering::Relaxed);
+    fleet.archive.is_offline.store(true, Ordering::Relaxed);
     fleet.command(pause(false)).await;
     let is_reported = || async {
         let problems = fleet.status().await.problems;
@@ -187,7 +187,7 @@ async fn source_is_away(story: &mut Story) {
     fleet.env.sleep(away).await;
     fleet.start(&machine).await;
     fleet.env.sleep(story.some_time()).await;
-    fleet.archive.is_away.store(false, Ordering::Relaxed);
+    fleet.archive.is_offline.store(false, Ordering::Relaxed);
     story.all_go_on("after the source has returned").await;
     story.all_is_whole("after the source has returned").await;
 }
@@ -220,7 +220,7 @@ pub(super) async fn during(mut story: Story, faults: impl Future<Output = ()>) {
         left() == 0 && !fleet.archive.objects.lock().keys().any(|name| name.starts_with("drafts/"))
     };
     story.wait_for(COPIED_WITHIN, "all copies and their holds have ended", has_ended).await;
-    fleet.archive.is_away.store(true, Ordering::Relaxed);
+    fleet.archive.is_offline.store(true, Ordering::Relaxed);
     story.verify_all_volumes().await;
     story.all_is_whole("after the copy").await;
 }

@@ -181,7 +181,7 @@ impl Story {
             !self.fleet.view().is_in_use(machine.device())
         };
         self.wait_for(REPAIRED_WITHIN, "the disk is rebuilt", is_rebuilt).await;
-        assert_eq!(self.fleet.view().set_aside, BTreeSet::from([machine.device()]), "no other disk is marked out");
+        assert_eq!(self.fleet.view().auto_out, BTreeSet::from([machine.device()]), "no other disk is marked out");
         self.all_go_on("after a stalled disk was rebuilt").await;
     }
 

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use xsan_api::{HealthCode, Severity};
 use xsan_types::{Generation, PgId, Scheme, SegmentName, ShardIndex};
-use xsan_wire::node::{NodeApi, PutShard, Room};
+use xsan_wire::node::{NodeApi, PutShard, SpaceClass};
 
 const ROLES: &[Role] = &[Role::Host, Role::Host, Role::Witness];
 /// More than the witness can keep.
@@ -296,7 +296,7 @@ pub fn simulate_late_stand_in(seed: u64) -> Result<(), Box<Failure>> {
             epoch: fleet.view().epoch,
             hash: *blake3::hash(&data).as_bytes(),
             data: vec![data],
-            room: Room::Reserve,
+            room: SpaceClass::Reserve,
         };
         witness.daemon().expect("it runs").host.node().put_shard(request).await.expect("it is stored");
         // A new map that changes no device.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{BufPool, Disk, Env};
 use xsan_node::{DeviceHandle, DeviceIdentity, Node, NodeConfig, ShardIndex};
-use xsan_pool::{DeviceView, HomeStore, Pool, PoolConfig, PoolView, Pools};
+use xsan_pool::{DeviceView, Pool, PoolConfig, PoolView, Pools, VolumeStore};
 use xsan_types::{ClusterId, DeviceId, Epoch, NodeId, PoolId, RegisterView, Scheme, VolumeId};
 use xsan_wire::node::NodeApi;
 
@@ -86,7 +86,7 @@ impl Cluster {
             id: VOLUME,
             env: self.env.clone(),
             buffers: BufPool::new(0, 4 << 20),
-            store: Arc::new(HomeStore::new(Pools::default(), Arc::clone(&self.pool), Epoch(1))),
+            store: Arc::new(VolumeStore::new(Pools::default(), Arc::clone(&self.pool), Epoch(1))),
             registers,
             blocks: Arc::default(),
             memory: Arc::default(),

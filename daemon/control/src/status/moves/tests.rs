@@ -159,7 +159,7 @@ fn a_rebuild_waits_for_stranded_rows_and_a_takeover_is_advised_only_if_no_disk_c
     let (mut facts, volume) = rebuilding();
     let served = report(&mut facts, 1).volumes.get_mut(&volume).expect("served");
     (served.state, served.engine.repair_rate) = ("waiting".into(), 0);
-    served.wait_for(xsan_cluster::report::WaitCause::Stranded, lsm_block::volume::STRANDED);
+    served.wait_for(xsan_cluster::report::WaitCause::UnreadableRows, lsm_block::volume::UNREADABLE_ROWS);
     assert_eq!(blocked(&facts).1, "follow the advice for VOLUME_WAITS");
     let is_advised =
         |facts: &Facts| status(facts).problems.iter().any(|it| it.advice.contains("`xsan volume attach v`"));

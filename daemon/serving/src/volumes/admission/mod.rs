@@ -133,7 +133,7 @@ impl Attached {
         let (id, ledger, meta) = (self.id, Arc::clone(&self.ledger), Arc::clone(&self.meta));
         let store = Arc::clone(&self.store);
         self.volume.ask_for_space_with(Box::new(move || {
-            let pool = ledger.of(store.home().pool).filter(|_| meta.view().reserved_bytes(id) == 0);
+            let pool = ledger.of(store.target_pool().pool).filter(|_| meta.view().reserved_bytes(id) == 0);
             Box::pin(async move {
                 let Some(pool) = pool else { return false };
                 pool.is_half_free().await

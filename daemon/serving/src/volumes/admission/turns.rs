@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
 use xsan_cluster::budget::Allowance;
 use xsan_env::{Env, Moment};
-use xsan_pool::HomeStore;
+use xsan_pool::VolumeStore;
 
 /// While other volumes wait, further requests of a volume join its turn for this long.
 const JOINED_FOR: Duration = Duration::from_millis(50);
@@ -85,7 +85,7 @@ struct Turn {
     began: Moment,
     env: Env,
     volume: Arc<Volume>,
-    store: Arc<HomeStore>,
+    store: Arc<VolumeStore>,
     allowance_bytes: Arc<AtomicU64>,
     /// A request has joined it lately.
     is_used: AtomicBool,

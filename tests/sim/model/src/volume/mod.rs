@@ -105,8 +105,8 @@ impl Volume {
     fn set_choices(&self, state: &State, old: Option<u8>) -> Vec<Bits> {
         let all: Vec<u8> = (0..self.bounds.nodes()).collect();
         let up: Bits = all.iter().copied().filter(|node| state.node(*node).is_up).collect();
-        let is_away = |node: &u8| state.node(*node).is_lost || self.bounds.shrink && !state.node(*node).is_up;
-        let away = all.iter().copied().filter(is_away).count();
+        let is_offline = |node: &u8| state.node(*node).is_lost || self.bounds.shrink && !state.node(*node).is_up;
+        let away = all.iter().copied().filter(is_offline).count();
         let size = if self.bounds.alone { 1 } else { usize::from(self.bounds.members()).saturating_sub(away).max(2) };
         let mut choices: Vec<Bits> = vec![up.iter().take(size).collect()];
         let from_the_end: Vec<u8> = up.iter().collect();

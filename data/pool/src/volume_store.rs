@@ -1,5 +1,5 @@
-//! The pools as one volume sees them (docs/design/index.md#changing-pools): new data goes to its home, and what it has in others is found
-//! there by its name. Every pool knows all devices, so what concerns devices alone is asked of the home.
+//! The pools as one volume sees them (docs/design/index.md#changing-pools): new data goes to its target pool, and what it has in others is found
+//! there by its name. Every pool knows all devices, so what concerns devices alone is asked of the target pool.
 
 use crate::members::{self, answer_error, call, call_with, member_error};
 use crate::pool::Pool;
@@ -11,8 +11,8 @@ use crate::{background, bucket, garbage, helper, holes, loss, plan, read, rows, 
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::{StandIn, original};
 use lsm_block::store::{
-    Cooling, CopyOf, GroupLoss, HeldShard, Holes, Home, Move, NewMember, Permit, PoolSpace, RowWriter, SegmentRead,
-    SegmentStore, StoreError, StoreResult, WantedBy, Work,
+    Cooling, CopyOf, GroupLoss, HeldShard, Holes, Move, NewMember, Permit, PoolSpace, RowWriter, SegmentRead,
+    SegmentStore, StoreError, StoreResult, TargetPool, WantedBy, Work,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,19 +58,24 @@ impl Pools {
 const INDEX_POOL_AVOIDED_FOR: Duration = Duration::from_secs(60);
 
 /// A volume's store.
-pub struct HomeStore {
+pub struct VolumeStore {
     pools: Pools,
     /// The pool of new data, and the map that says so.
-    home: RwLock<(Arc<Pool>, Epoch)>,
+    target_pool: RwLock<(Arc<Pool>, Epoch)>,
     ledger: Arc<Ledger>,
     /// The moment until which the index pool is avoided.
     index_avoided_until: Arc<AtomicU64>,
 }
 
-impl HomeStore {
-    /// New data goes to `home`, as the map of version `since` says.
-    pub fn new(pools: Pools, home: Arc<Pool>, since: Epoch) -> Self {
-        Self { pools, home: RwLock::new((home, since)), ledger: Arc::default(), index_avoided_until: Arc::default() }
+impl VolumeStore {
+    /// New data goes to `target_pool`, as the map of version `since` says.
+    pub fn new(pools: Pools, target_pool: Arc<Pool>, since: Epoch) -> Self {
+        Self {
+            pools,
+            target_pool: RwLock::new((target_pool, since)),
+            ledger: Arc::default(),
+            index_avoided_until: Arc::default(),
+        }
     }
 
     /// How safe the volume's segments with holes are. It covers all of them once the volume has asked the devices (P7).
@@ -104,28 +109,28 @@ impl HomeStore {
     /// New data goes to this pool from now on, if the map that says so is no older than what is known. The volume is told.
     pub fn move_to(&self, pool: Arc<Pool>, since: Epoch) {
         {
-            let mut home = self.home.write();
-            if home.0.id() == pool.id() || since < home.1 {
+            let mut target_pool = self.target_pool.write();
+            if target_pool.0.id() == pool.id() || since < target_pool.1 {
                 return;
             }
-            *home = (Arc::clone(&pool), since);
+            *target_pool = (Arc::clone(&pool), since);
         }
         pool.report_changes();
     }
 
-    fn at_home(&self) -> Arc<Pool> {
-        Arc::clone(&self.home.read().0)
+    fn current_pool(&self) -> Arc<Pool> {
+        Arc::clone(&self.target_pool.read().0)
     }
 
-    /// The map of the home pool.
+    /// The map of the target pool.
     fn view(&self) -> Arc<View> {
-        self.home.read().0.view()
+        self.target_pool.read().0.view()
     }
 
-    /// The pool of a placement group. Of one that is gone the home knows nothing, and says so.
+    /// The pool of a placement group. Of one that is gone the target pool knows nothing, and says so.
     fn of(&self, pg: PgId) -> Arc<Pool> {
-        let home = self.at_home();
-        if home.id() == pg.pool { home } else { self.pools.get(pg.pool).unwrap_or(home) }
+        let target_pool = self.current_pool();
+        if target_pool.id() == pg.pool { target_pool } else { self.pools.get(pg.pool).unwrap_or(target_pool) }
     }
 
     /// Frees the shards of segments and their stand-ins, each in its pool. `then` sees the same names.
@@ -157,10 +162,10 @@ impl HomeStore {
     }
 }
 
-impl SegmentStore for HomeStore {
-    fn home(&self) -> Home {
-        let (pool, since) = &*self.home.read();
-        Home { pool: pool.id(), change: since.0, index_pool: pool.view().map.index_pool }
+impl SegmentStore for VolumeStore {
+    fn target_pool(&self) -> TargetPool {
+        let (pool, since) = &*self.target_pool.read();
+        TargetPool { pool: pool.id(), change: since.0, index_pool: pool.view().map.index_pool }
     }
 
     fn data_shards(&self, pg: PgId) -> usize {
@@ -168,7 +173,7 @@ impl SegmentStore for HomeStore {
     }
 
     fn rows_possible(&self) -> bool {
-        let pool = self.at_home();
+        let pool = self.current_pool();
         let view = pool.view();
         // A flush would wait for the rows on the slow disks.
         view.best_up == pool.scheme().width()
@@ -188,7 +193,7 @@ impl SegmentStore for HomeStore {
     }
 
     fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {
-        let pool = self.at_home();
+        let pool = self.current_pool();
         let planned = pool.plan_set(volume, avoid)?;
         if !planned.iter().any(|device| self.is_departing(*device)) {
             return Ok(planned);
@@ -212,29 +217,30 @@ impl SegmentStore for HomeStore {
     }
 
     fn set_size(&self) -> usize {
-        let pool = self.at_home();
+        let pool = self.current_pool();
         (pool.scheme().tolerates() + 1).min(pool.view().domains).max(1)
     }
 
     fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId {
-        let home = self.at_home();
-        self.ledger.note_begun(number, stand_ins::are_waived(&home, &home.view()));
-        home.choose_pg(volume, number)
+        let target_pool = self.current_pool();
+        self.ledger.note_begun(number, stand_ins::are_waived(&target_pool, &target_pool.view()));
+        target_pool.choose_pg(volume, number)
     }
 
     fn choose_index_pg(&self, volume: VolumeId, number: u64) -> PgId {
         self.ledger.note_index_segment(number);
-        let home = self.at_home();
-        let map = &home.view().map;
-        let is_usable =
-            || map.journal_class.is_some() && home.env.now().0 >= self.index_avoided_until.load(Ordering::Relaxed);
+        let target_pool = self.current_pool();
+        let map = &target_pool.view().map;
+        let is_usable = || {
+            map.journal_class.is_some() && target_pool.env.now().0 >= self.index_avoided_until.load(Ordering::Relaxed)
+        };
         let index_pool = map.index_pool.filter(|_| is_usable()).and_then(|id| self.pools.get(id));
         // Checkpoints free space, so they must not depend on the journal class.
-        index_pool.filter(|pool| pool.has_healthy_group()).unwrap_or(home).choose_pg(volume, number)
+        index_pool.filter(|pool| pool.has_healthy_group()).unwrap_or(target_pool).choose_pg(volume, number)
     }
 
     fn plan_move(&self, segments: &[(PgId, u64)], count_max: usize) -> Option<Move> {
-        self.at_home().plan_move(segments, count_max)
+        self.current_pool().plan_move(segments, count_max)
     }
 
     fn offline_part(&self, pg: PgId) -> f64 {
@@ -268,7 +274,7 @@ impl SegmentStore for HomeStore {
         flush: bool,
     ) -> StoreResult<Appended> {
         self.ledger.note_write();
-        let (pool, bytes) = (self.at_home(), data.len() as u64);
+        let (pool, bytes) = (self.current_pool(), data.len() as u64);
         let append = move |link: &Link, room| {
             link.node.append_with(member, segment, offset, data.clone(), AppendMode { room, flush })
         };
@@ -320,14 +326,14 @@ impl SegmentStore for HomeStore {
     }
 
     fn registered(&self, view: RegisterView) -> StoreResult<()> {
-        self.at_home().registered(view)
+        self.current_pool().registered(view)
     }
 
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
         let pool = self.of(segment.pg);
         let seal = seal::seal(Arc::clone(&pool), segment, body, Claim::Insisting, Arc::clone(&self.ledger));
         let seal = task::run_beside(&pool.env, "seal", seal);
-        if self.home().index_pool != Some(pool.id()) {
+        if self.target_pool().index_pool != Some(pool.id()) {
             return seal;
         }
         let until = Arc::clone(&self.index_avoided_until);
@@ -365,11 +371,11 @@ impl SegmentStore for HomeStore {
     }
 
     fn coolings(&self) -> watch::Receiver<u64> {
-        self.at_home().config.news.coolings.subscribe()
+        self.current_pool().config.news.coolings.subscribe()
     }
 
     fn cooling(&self) -> Cooling {
-        self.at_home().cold.cooling()
+        self.current_pool().cold.cooling()
     }
 
     fn store_cold(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> {
@@ -385,7 +391,7 @@ impl SegmentStore for HomeStore {
     }
 
     fn is_avoided(&self, device: DeviceId) -> bool {
-        let pool = self.at_home();
+        let pool = self.current_pool();
         let view = pool.view();
         let has_better = || self.set_size() <= plan::preferred_domains(&view, &pool.full.devices.lock());
         pool.is_device_full(device)
@@ -395,7 +401,7 @@ impl SegmentStore for HomeStore {
     }
 
     fn is_departing(&self, device: DeviceId) -> bool {
-        self.at_home().departing.read().contains(&device)
+        self.current_pool().departing.read().contains(&device)
     }
 
     fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool> {
@@ -419,40 +425,40 @@ impl SegmentStore for HomeStore {
     }
 
     fn is_full_witness(&self, device: DeviceId) -> bool {
-        self.at_home().is_device_full(device) && self.view().link(device).is_some_and(|link| link.is_witness())
+        self.current_pool().is_device_full(device) && self.view().link(device).is_some_and(|link| link.is_witness())
     }
 
     fn sector(&self, device: DeviceId) -> Option<u32> {
-        self.at_home().full.sector(device)
+        self.current_pool().full.sector(device)
     }
 
     fn is_full(&self) -> bool {
-        self.at_home().full.is_everywhere()
+        self.current_pool().full.is_everywhere()
     }
 
     fn shortages(&self) -> watch::Receiver<u64> {
-        self.at_home().config.news.shortages.subscribe()
+        self.current_pool().config.news.shortages.subscribe()
     }
 
     fn is_freeing_space(&self) -> bool {
-        self.at_home().is_freeing_space()
+        self.current_pool().is_freeing_space()
     }
 
     fn begin_freeing(&self) -> Permit {
-        self.at_home().begin_freeing()
+        self.current_pool().begin_freeing()
     }
 
     fn admit(&self, work: Work) -> BoxFuture<'static, Permit> {
-        self.at_home().background.admit(work)
+        self.current_pool().background.admit(work)
     }
 
     fn pool_space(&self) -> BoxFuture<'static, PoolSpace> {
-        let pool = self.at_home();
+        let pool = self.current_pool();
         Box::pin(async move { pool.pool_space().await })
     }
 
     fn wait_for_space(&self) -> BoxFuture<'static, ()> {
-        let pool = self.at_home();
+        let pool = self.current_pool();
         Box::pin(async move { pool.wait_for_space().await })
     }
 
@@ -471,11 +477,11 @@ impl SegmentStore for HomeStore {
     }
 
     fn devices(&self) -> Vec<DeviceId> {
-        self.at_home().devices()
+        self.current_pool().devices()
     }
 
     fn list(&self, device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>> {
-        self.at_home().list(device, volume, after)
+        self.current_pool().list(device, volume, after)
     }
 
     fn survives(&self, pg: PgId, holes: &[ShardIndex]) -> usize {
@@ -483,7 +489,7 @@ impl SegmentStore for HomeStore {
     }
 
     fn repairs_at_once(&self) -> usize {
-        background::repairs_at_once(&self.at_home())
+        background::repairs_at_once(&self.current_pool())
     }
 
     fn repair_holes(&self, segment: SegmentName, bytes: u64, holes: Holes) -> StoreResult<Holes> {
@@ -531,6 +537,6 @@ impl SegmentStore for HomeStore {
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
-        self.at_home().changes()
+        self.current_pool().changes()
     }
 }

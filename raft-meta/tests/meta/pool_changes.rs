@@ -1,7 +1,7 @@
 //! A volume may change its pool at any time, and its old pools stay as long as it may have data there.
 
 use crate::support::{VOLUME, ask, create_pool, create_volume, state_after, whole_cluster};
-use raft_meta::{Command, HomeCommand, MetaError, MetaState};
+use raft_meta::{Command, MetaError, MetaState, PoolCommand};
 use xsan_types::{ChangeToken, Generation, PoolId, RegisterChange, VolumeId};
 
 const OTHER: VolumeId = VolumeId(2);
@@ -19,20 +19,20 @@ pub fn served_volumes() -> Vec<Command> {
     commands
 }
 
-fn to(volume: VolumeId, pool: u32) -> HomeCommand {
-    HomeCommand::Change { volume, pool: PoolId(pool) }
+fn to(volume: VolumeId, pool: u32) -> PoolCommand {
+    PoolCommand::Change { volume, pool: PoolId(pool) }
 }
 
 /// What its owner says that sees it now.
-fn settled(state: &MetaState, volume: VolumeId) -> HomeCommand {
-    HomeCommand::Settled { volume, since: state.leaving[&volume].since }
+fn settled(state: &MetaState, volume: VolumeId) -> PoolCommand {
+    PoolCommand::Settled { volume, since: state.leaving[&volume].since }
 }
 
 /// One moves on before it has settled, the other has settled.
-pub fn home_commands() -> Vec<HomeCommand> {
+pub fn pool_commands() -> Vec<PoolCommand> {
     let before = state_after(&served_volumes()).epoch;
     let since = before.next().next();
-    vec![to(VOLUME, 2), to(OTHER, 2), HomeCommand::Settled { volume: OTHER, since }, to(VOLUME, 3)]
+    vec![to(VOLUME, 2), to(OTHER, 2), PoolCommand::Settled { volume: OTHER, since }, to(VOLUME, 3)]
 }
 
 fn pools(state: &MetaState, volume: VolumeId) -> Vec<u32> {

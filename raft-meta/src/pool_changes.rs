@@ -18,7 +18,7 @@ pub struct Leaving {
 
 /// A change of a volume's pool. Stored in the log like [`crate::Command`]: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum HomeCommand {
+pub enum PoolCommand {
     /// New data of a volume goes to another pool, and what it has follows.
     Change {
         /// Which.
@@ -35,9 +35,9 @@ pub enum HomeCommand {
     },
 }
 
-impl From<HomeCommand> for Command {
-    fn from(command: HomeCommand) -> Self {
-        Self::Home(command)
+impl From<PoolCommand> for Command {
+    fn from(command: PoolCommand) -> Self {
+        Self::Pool(command)
     }
 }
 
@@ -66,9 +66,9 @@ impl MetaState {
         self.live_volumes().filter(move |volume| volume.pool == pool || is_leaving(volume.id))
     }
 
-    pub(crate) fn change_pool(&mut self, command: &HomeCommand) -> Result<Outcome, MetaError> {
+    pub(crate) fn change_pool(&mut self, command: &PoolCommand) -> Result<Outcome, MetaError> {
         match *command {
-            HomeCommand::Change { volume, pool } => {
+            PoolCommand::Change { volume, pool } => {
                 if !self.pools.contains_key(&pool) {
                     return Err(MetaError::NoPool(pool));
                 }
@@ -86,7 +86,7 @@ impl MetaState {
                     leaving.pools.remove(&pool);
                 }
             }
-            HomeCommand::Settled { volume, since } => {
+            PoolCommand::Settled { volume, since } => {
                 if self.leaving.get(&volume).is_none_or(|leaving| leaving.since != since) {
                     return Err(MetaError::Outdated);
                 }
