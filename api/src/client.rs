@@ -84,6 +84,11 @@ pub enum ClientError {
     Answer(String),
 }
 
+/// A failure of the client itself, in the form of the daemon's refusals. `next_step` is empty if there is no advice.
+pub fn error(kind: xsan_types::ErrorKind, message: impl Into<String>, next_step: &str) -> ClientError {
+    ApiError::new(kind, message, next_step).into()
+}
+
 impl From<ApiError> for ClientError {
     fn from(error: ApiError) -> Self {
         Self::Refused(error)

@@ -28,7 +28,7 @@ pub struct FinalizeUpgrade {
 }
 
 /// The release that a node runs.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeRelease {
     /// The name of the node.
     pub name: String,
@@ -36,13 +36,6 @@ pub struct NodeRelease {
     pub version: Option<String>,
     /// The highest feature version that it supports; `None` if it does not respond.
     pub supported_feature_version: Option<u16>,
-}
-
-impl NodeRelease {
-    /// A node and its release.
-    pub fn new(name: String, version: Option<String>, supported_feature_version: Option<u16>) -> Self {
-        Self { name, version, supported_feature_version }
-    }
 }
 
 impl UpgradeStatus {
@@ -72,7 +65,7 @@ mod tests {
             ([Some(24), None], "unknown"),
             ([Some(22), None], "unknown"),
         ] {
-            let nodes = supported.map(|supported| NodeRelease::new(String::new(), None, supported));
+            let nodes = supported.map(|it| NodeRelease { supported_feature_version: it, ..Default::default() });
             assert_eq!(UpgradeStatus::new(22, String::new(), false, nodes.into()).state, state, "{supported:?}");
         }
     }

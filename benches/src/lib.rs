@@ -28,7 +28,7 @@ use xsan_types::{BLOCK_BYTES, VolumeId};
 /// What a new volume of so many blocks is opened with, on the runtime of the caller.
 #[must_use]
 pub fn volume_in_memory(store: &MemoryStore, blocks: u64) -> VolumeConfig {
-    let (registers, id) = (MemoryRegisters::new(), VolumeId(1));
+    let (registers, id) = (MemoryRegisters::default(), VolumeId(1));
     registers.create(id, blocks * BLOCK_BYTES);
     VolumeConfig {
         id,

@@ -23,7 +23,7 @@ pub fn tcp(export: &str, address: SocketAddr) -> String {
     format!("nbd://{address}/{}", percent_encode(export.as_bytes(), ESCAPED))
 }
 
-/// The socket path in a URI from [`unix`]. Also accepts the unescaped paths that older daemons report.
+/// The socket path in a URI from [`unix`].
 pub fn socket(uri: &str) -> Option<PathBuf> {
     let (_, path) = uri.strip_prefix("nbd+unix:")?.split_once("socket=")?;
     Some(OsString::from_vec(percent_decode_str(path).collect()).into())
@@ -39,7 +39,6 @@ mod tests {
         assert_eq!(unix("v", Path::new("/ö a&b#c%41+")), "nbd+unix:///v?socket=/%C3%B6%20a%26b%23c%2541%2B");
         let path = PathBuf::from(OsString::from_vec((1..=255).collect()));
         assert_eq!(socket(&unix("v", &path)), Some(path));
-        assert_eq!(socket("nbd+unix:///v?socket=/a b&c"), Some("/a b&c".into()));
         assert_eq!(socket(&tcp("v", "[fd00::1]:10809".parse().expect("an address"))), None);
     }
 }

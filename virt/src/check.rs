@@ -1,6 +1,6 @@
 //! Checks whether the guests of this host can use volumes as disks.
 
-use crate::error::Error;
+use crate::Error;
 use crate::libvirt::{Libvirt, Versions, connect};
 use crate::migration::{self, HOOK_PATH};
 use crate::{disk, selinux};

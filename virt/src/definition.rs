@@ -1,7 +1,7 @@
 //! The disks in a guest's definition (libvirt's domain XML).
 
 use crate::disk::{Socket, parse_virtio_socket};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use roxmltree::{Document, Node};
 use std::path::{Path, PathBuf};
 use xsan_api::VOLUME_SOCKETS_FOLDER;

@@ -1,6 +1,6 @@
 //! The `<disk>` element of a volume, for a guest's definition.
 
-use crate::error::{Error, error};
+use crate::{Error, error};
 use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};

@@ -2,8 +2,8 @@
 
 use crate::definition::{self, Disk, UnfitMemory};
 use crate::disk::{SectorSize, Socket};
-use crate::error::{Error, error};
 use crate::libvirt::{Libvirt, Scope, connect};
+use crate::{Error, error};
 use crate::{disk, monitor};
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};

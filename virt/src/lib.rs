@@ -8,7 +8,6 @@
 pub mod check;
 pub mod definition;
 pub mod disk;
-mod error;
 pub mod guests;
 pub mod image;
 pub mod libvirt;
@@ -17,5 +16,9 @@ mod monitor;
 pub mod resume;
 pub mod selinux;
 
-pub use error::Error;
 pub use libvirt::Scope;
+
+use xsan_api::client::error;
+
+/// Failures of libvirt, QEMU and files are reported in the same form as the daemon's refusals (docs/errors.md).
+pub type Error = xsan_api::client::ClientError;

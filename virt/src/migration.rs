@@ -3,7 +3,7 @@
 //! libvirt waits for its hooks, so nothing here may call libvirt.
 
 use crate::definition;
-use crate::error::{Error, error};
+use crate::{Error, error};
 use futures::future::join_all;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

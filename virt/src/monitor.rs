@@ -1,6 +1,6 @@
 //! Requests to a guest's QEMU, for what libvirt cannot do or does not know.
 
-use crate::error::Error;
+use crate::Error;
 use crate::libvirt::Libvirt;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! Resumes guests that were paused because a volume was unavailable. Needed where libvirt does not know `<reconnect>`.
 
-use crate::error::{Error, error};
 use crate::libvirt::{Libvirt, connect};
+use crate::{Error, error};
 use crate::{guests, monitor};
 use futures::StreamExt;
 use std::collections::BTreeSet;

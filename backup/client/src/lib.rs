@@ -44,10 +44,7 @@ pub use transfer::Transfer;
 pub use verify::{count_damaged, damaged_files, verify_remaining};
 pub use xsan_backup::{Backup, Place};
 
+use xsan_api::client::error;
+
 /// Failures of the repository are reported in the same form as the daemon's refusals (docs/errors.md).
 pub type Error = xsan_api::client::ClientError;
-
-/// `next_step` is empty if there is no advice.
-fn error(kind: xsan_types::ErrorKind, message: impl Into<String>, next_step: &str) -> Error {
-    xsan_api::ApiError::new(kind, message, next_step).into()
-}

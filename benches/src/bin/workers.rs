@@ -140,7 +140,7 @@ async fn main() {
     };
     let env = workers::start(count as usize).expect("workers");
     let buffers = BufPool::for_workers(&env, 96 << 20, 64 << 20);
-    let registers = Arc::new(MemoryRegisters::new());
+    let registers = Arc::new(MemoryRegisters::default());
     let pool = pool(&env, &buffers).await;
     let store = || Arc::new(VolumeStore::new(Pools::default(), Arc::clone(&pool), Epoch(1)));
     let shared = VolumeConfig {

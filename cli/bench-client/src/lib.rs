@@ -19,13 +19,7 @@ pub use run::{Bench, Options};
 pub use volumes::{Cleaned, delete_measurement, remove_leftovers};
 pub use workload::Workload;
 
-use xsan_api::ApiError;
-use xsan_types::ErrorKind;
+use xsan_api::client::error;
 
 /// Failures are reported in the same form as the daemon's refusals (docs/errors.md).
 pub type Error = xsan_api::client::ClientError;
-
-/// `next_step` is empty if there is no advice.
-fn error(kind: ErrorKind, message: impl Into<String>, next_step: &str) -> Error {
-    ApiError::new(kind, message, next_step).into()
-}

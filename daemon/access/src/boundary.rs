@@ -3,7 +3,6 @@
 
 use crate::names::Names;
 use crate::records::{Grant, Grantee, Grants};
-use crate::tenants;
 use raft_meta::{MetaState, Record, Table, Transaction, Volume};
 use serde::{Deserialize, Serialize};
 use xsan_api::text::{counted, names};

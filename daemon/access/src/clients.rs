@@ -81,7 +81,7 @@ pub fn rotate(
     let certificates: Vec<_> = client.valid(view).cloned().collect();
     if certificates.len() >= CERTIFICATES_MAX {
         let message = format!("client {name} already has {CERTIFICATES_MAX} valid certificates");
-        return Err(refused(Invalid, message, &format!("run `{}` first", command!("client retire {}", name))));
+        return Err(refused(Invalid, message, format!("run `{}` first", command!("client retire {}", name))));
     }
     issue(view, changes, name, Client { id: client.id, certificates }, public_key, now_millis)
 }

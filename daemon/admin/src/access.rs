@@ -21,7 +21,7 @@ use xsan_cluster::ClusterError;
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_clients(), list_clients)
         .serve(op::show_client(), show_client)
         .serve(op::create_client(), create_client)

@@ -16,7 +16,7 @@ use xsan_https::{tls, tokens};
 use xsan_types::ErrorKind;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::whoami(), whoami)
         .serve(op::show_ca(), ca)
         .serve(op::list_api_tokens(), list)

@@ -23,7 +23,7 @@ use xsan_https::{Unauthenticated, response};
 use xsan_types::{ErrorKind, VolumeId};
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::search_audit_log(), audit).serve(op::search_events(), events)
+    Routes::default().serve(op::search_audit_log(), audit).serve(op::search_events(), events)
 }
 
 async fn audit(admin: Admin, Query(query): Query<AuditQuery>) -> Answer<AuditPage> {

@@ -18,7 +18,7 @@ use xsan_scheduler::Scheduler;
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_backup_schedules(), list)
         .serve(op::show_backup_schedule(), show)
         .serve(op::set_backup_schedule(), set)

@@ -42,7 +42,7 @@ impl Generations {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::list_certificates(), list).serve(op::rotate_certificates(), rotate)
+    Routes::default().serve(op::list_certificates(), list).serve(op::rotate_certificates(), rotate)
 }
 
 const NO_CERTIFICATES: &str = "`xsan dev` runs all nodes in one process, so they have no certificates";

@@ -19,7 +19,7 @@ const DETECTED_WITHIN: Duration = Duration::from_secs(5);
 const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::set_device_class(), set_devices).serve(op::set_pool_classes(), set_pool)
+    Routes::default().serve(op::set_device_class(), set_devices).serve(op::set_pool_classes(), set_pool)
 }
 
 /// The class that a pool asks for, if any.

@@ -22,7 +22,7 @@ use xsan_placement::DeviceState;
 use xsan_types::DeviceId;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::add_device(), add_device)
         .serve(op::remove_device(), remove_device)
         .serve(op::start_removal(), start_removal)

@@ -22,7 +22,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 const ADD_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::list_disks(), scan)
+    Routes::default().serve(op::list_disks(), scan)
 }
 
 /// Asks a host for its block devices.

@@ -8,7 +8,7 @@ use xsan_api::op;
 use xsan_cluster::maps::node_name;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::confirm_history(), confirm)
+    Routes::default().serve(op::confirm_history(), confirm)
 }
 
 async fn confirm(admin: Admin) -> Answer<ConfirmedHistory> {

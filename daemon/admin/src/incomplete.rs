@@ -12,7 +12,7 @@ use xsan_types::VolumeId;
 const OPERATION_BYTES_MAX: usize = 32;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::mark_incomplete(), mark).serve(op::mark_complete(), clear)
+    Routes::default().serve(op::mark_incomplete(), mark).serve(op::mark_complete(), clear)
 }
 
 /// The requested mark, whose writer is expected from now on.

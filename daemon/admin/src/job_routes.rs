@@ -19,7 +19,7 @@ use xsan_cluster::maps::node_name;
 use xsan_types::ErrorKind;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_jobs(), list)
         .serve(op::show_job(), show)
         .serve(op::cancel_job(), cancel)

@@ -11,7 +11,10 @@ use xsan_api::{Done, HealthCode, KeyRotation, KeyStatus, RotateKey, Severity};
 use xsan_cluster::ClusterError;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::key_status(), status).serve(op::rotate_key(), rotate).serve(op::check_volume_key(), check)
+    Routes::default()
+        .serve(op::key_status(), status)
+        .serve(op::rotate_key(), rotate)
+        .serve(op::check_volume_key(), check)
 }
 
 async fn status(admin: Admin) -> Answer<KeyStatus> {

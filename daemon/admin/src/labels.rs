@@ -10,7 +10,7 @@ pub(crate) use xsan_cluster::labels::check;
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::label_volume(), of_volume).serve(op::label_snapshot(), of_snapshot)
+    Routes::default().serve(op::label_volume(), of_volume).serve(op::label_snapshot(), of_snapshot)
 }
 
 /// Sets the labels of a volume, or of its snapshot with this root.

@@ -14,7 +14,7 @@ use xsan_cluster::maps::node_name;
 const COUNT_FOR: Duration = Duration::from_secs(1);
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::list_locations(), locations).serve(op::list_endpoints(), endpoints)
+    Routes::default().serve(op::list_locations(), locations).serve(op::list_endpoints(), endpoints)
 }
 
 async fn locations(admin: Admin, Path(name): Path<String>) -> Answer<Vec<DataLocation>> {

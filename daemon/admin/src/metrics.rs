@@ -25,7 +25,7 @@ const JOBS: [&str; 11] =
     ["move", "rebuild", "change-pool", "flatten", "encrypt", "recall", "check", "repair", "scrub", "clean", "backup"];
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::metrics(), metrics)
+    Routes::default().serve(op::metrics(), metrics)
 }
 
 async fn metrics(admin: Admin) -> ([(HeaderName, &'static str); 2], String) {

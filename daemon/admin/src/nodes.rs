@@ -29,7 +29,7 @@ use xsan_wire::join;
 const OPERATOR_MAINTENANCE_DAYS_MAX: u32 = 7;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_join_tokens(), list_tokens)
         .serve(op::create_join_token(), create_token)
         .serve(op::revoke_join_token(), revoke_token)

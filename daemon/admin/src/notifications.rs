@@ -10,7 +10,7 @@ use xsan_api::{
 use xsan_notify::settings;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_notification_targets(), list)
         .serve(op::add_notification_target(), add)
         .serve(op::remove_notification_target(), remove)

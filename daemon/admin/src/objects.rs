@@ -17,7 +17,7 @@ use xsan_cluster::maps::node_name;
 use xsan_placement::DeviceState;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_volumes(), list_volumes)
         .serve(op::show_volume(), show_volume)
         .serve(op::list_pools(), list_pools)

@@ -16,7 +16,7 @@ use xsan_cluster::error::ClusterError;
 use xsan_types::BLOCK_BYTES;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::list_options(), list).serve(op::set_options(), change)
+    Routes::default().serve(op::list_options(), list).serve(op::set_options(), change)
 }
 
 pub(super) fn find_target(view: &MetaState, scope: Scope, name: &str) -> Result<Target, ClusterError> {

@@ -8,7 +8,7 @@ use xsan_api::op;
 use xsan_cluster::ClusterError;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::support_bundle(), support_bundle)
+    Routes::default().serve(op::support_bundle(), support_bundle)
 }
 
 async fn support_bundle(admin: Admin) -> Result<Bytes, Refusal> {

@@ -21,7 +21,7 @@ use xsan_cluster::error::ClusterError;
 const RESERVABLE_MAX: u64 = 1_000_000_000;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_policies(), list)
         .serve(op::show_policy(), show)
         .serve(op::create_policy(), create)

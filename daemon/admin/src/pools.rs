@@ -23,7 +23,7 @@ const JOINED_WITHIN: Duration = Duration::from_secs(15);
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::create_pool(), create).serve(op::change_pool(), change).serve(op::delete_pool(), delete)
+    Routes::default().serve(op::create_pool(), create).serve(op::change_pool(), change).serve(op::delete_pool(), delete)
 }
 
 fn changes_of(request: ChangePool) -> Result<Changes, ClusterError> {

@@ -28,7 +28,7 @@ use xsan_types::{ErrorKind, PoolId};
 const CHECK_SPACE_EVERY: Duration = Duration::from_secs(3);
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::invite_site(), invite)
         .serve(op::list_sites(), list_peers)
         .serve(op::accept_site(), accept)

@@ -27,7 +27,7 @@ use xsan_types::{ErrorKind, VolumeId};
 const REPOSITORIES_MAX: usize = 1000;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_repositories(), list)
         .serve(op::show_repository(), show)
         .serve(op::add_repository(), create)

@@ -40,7 +40,7 @@ fn begin(cluster: &dyn Cluster, target: &Volume) -> Result<watch::Sender<Salvage
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::lost_data(), lost_data)
         .serve(op::unreadable(), unreadable)
         .serve(op::clear_suspect(), clear_suspect)

@@ -80,7 +80,7 @@ async fn serve_openapi(_: Admin) -> Answer<serde_json::Map<String, Value>> {
 }
 
 fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::openapi(), serve_openapi)
         .merge(crate::objects::routes())
         .merge(crate::labels::routes())

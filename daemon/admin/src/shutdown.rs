@@ -27,7 +27,7 @@ const SILENT_FOR: Duration = Duration::from_secs(5);
 const EXIT_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::shut_down(), shut_down)
+    Routes::default().serve(op::shut_down(), shut_down)
 }
 
 async fn shut_down(admin: Admin, Json(request): Json<ShutDown>) -> Answer<ShutdownReport> {

@@ -24,7 +24,7 @@ use xsan_types::{ErrorKind, VolumeId, format_bytes};
 const SOURCE_BYTES_MAX: u64 = 1 << 50;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::import_volume(), import)
         .serve(op::move_source(), relocate)
         .serve(op::give_up_source(), give_up)

@@ -22,7 +22,7 @@ use xsan_control::what_if::outlook;
 use xsan_types::NodeId;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::status(), status)
         .serve(op::recent_events(), events)
         .serve(op::what_if(), what_if)

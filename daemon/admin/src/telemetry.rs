@@ -23,7 +23,7 @@ use xsan_telemetry::Subject;
 use xsan_telemetry::snapshot::Snapshot;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::overview(), overview)
         .serve(op::overview_what_if(), what_if)
         .serve(op::overview_trash(), list_trash)

@@ -16,7 +16,7 @@ use xsan_scheduler::NamedRepository;
 use xsan_types::{ErrorKind, PoolId};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_tenants(), list)
         .serve(op::show_tenant(), show)
         .serve(op::create_tenant(), create)

@@ -16,7 +16,7 @@ use xsan_control::status::tiers::infos;
 use xsan_types::{ErrorKind, PoolId};
 
 pub(super) fn routes() -> Routes {
-    Routes::new().serve(op::list_tiers(), list).serve(op::set_tier(), change)
+    Routes::default().serve(op::list_tiers(), list).serve(op::set_tier(), change)
 }
 
 async fn list(admin: Admin) -> Answer<Vec<TierInfo>> {

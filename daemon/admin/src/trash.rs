@@ -27,7 +27,7 @@ use xsan_control::trash::{PASS_SECONDS, SHORT_PERCENT};
 use xsan_types::{ErrorKind, VolumeId};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_trash(), list)
         .serve(op::show_trashed(), show)
         .serve(op::restore_volume(), restore_volume)

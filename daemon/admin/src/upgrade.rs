@@ -6,7 +6,7 @@ use xsan_api::op;
 use xsan_api::{FinalizeUpgrade, UpgradeStatus};
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::upgrade_status(), show)
         .serve(op::hold_upgrade(), hold)
         .serve(op::finalize_upgrade(), finalize)

@@ -30,7 +30,7 @@ use xsan_types::{ErrorKind, VolumeId, format_bytes};
 const MAY_BE_FULL_PERCENT: u64 = 95;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::create_volume(), create_volume)
         .serve(op::change_volume(), change_volume)
         .serve(op::delete_volume(), trash::delete_volume)

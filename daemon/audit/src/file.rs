@@ -196,7 +196,7 @@ mod tests {
     #[allow(clippy::disallowed_methods, reason = "tests")]
     async fn confirmed_values_survive_any_failed_operation_and_a_power_failure() {
         for (nth, at) in (1..30).flat_map(|nth| [(nth, FaultAt::Before), (nth, FaultAt::After)]) {
-            let memory = MemoryDirectory::new();
+            let memory = MemoryDirectory::default();
             let directory: Arc<dyn Directory> = Arc::new(memory.clone());
             let stored = async || decode::<u64>(&directory.read("log").await.expect("read").unwrap_or_default());
             memory.fail_nth(nth, at, 5);

@@ -106,20 +106,9 @@ pub enum ClusterError {
         /// What its server met.
         why: String,
     },
-    /// The directory is that of a member.
-    #[error("{0} already belongs to a cluster")]
-    Member(PathBuf),
     /// A disk that should become a device holds something.
     #[error("{0} is not blank: it holds data or a file system")]
     Used(PathBuf),
-    /// A disk that should become a device is one of this node.
-    #[error("{path} is already device {device} of this node")]
-    AddedAlready {
-        /// The disk.
-        path: PathBuf,
-        /// Which.
-        device: DeviceId,
-    },
     /// A disk that should become a device was one of this cluster.
     #[error("{path} is not blank: it was device {device}, which was marked lost and cannot be added again")]
     GivenUp {
@@ -165,14 +154,6 @@ pub enum ClusterError {
     /// Some hosts may run an older release.
     #[error("this operation requires the new release on all hosts, but these are not responding: {0}")]
     SilentHosts(String),
-    /// An operator holds the feature version.
-    #[error("this operation requires feature version {needed}, but version {version} is held to allow a downgrade")]
-    Held {
-        /// The cluster's feature version.
-        version: u16,
-        /// That of the operation.
-        needed: u16,
-    },
     /// The process is shutting down.
     #[error("the cluster is shutting down")]
     Closing,
@@ -276,13 +257,11 @@ impl ClusterError {
         match self {
             Self::NoVolume(_) | Self::NoPool(_) | Self::NoNode(_) | Self::NoDevice(_) => ErrorKind::NotFound,
             Self::NoSnapshot { .. } | Self::NotInTrash(_) => ErrorKind::NotFound,
-            Self::VolumeExists(_) | Self::Foreign { .. } | Self::Member(_) | Self::Used(_) => ErrorKind::Exists,
+            Self::VolumeExists(_) | Self::Foreign { .. } | Self::Used(_) => ErrorKind::Exists,
             Self::GivenUp { .. } | Self::Needed { .. } | Self::OlderCopy { .. } => ErrorKind::Exists,
             Self::HasSnapshots { .. } | Self::HasClones { .. } | Self::RollbackInUse { .. } => ErrorKind::Invalid,
             Self::InUse { .. } | Self::NodeCount { .. } | Self::Invalid(_) | Self::Name(_) => ErrorKind::Invalid,
-            Self::WouldLoseData(_) | Self::Held { .. } | Self::Join(_) | Self::AddedAlready { .. } => {
-                ErrorKind::Invalid
-            }
+            Self::WouldLoseData(_) | Self::Join(_) => ErrorKind::Invalid,
             Self::ServedElsewhere { .. } | Self::NoAnswer(_) | Self::Unread { .. } => ErrorKind::Unavailable,
             Self::HandOver(_) | Self::SilentHosts(_) | Self::Node { .. } => ErrorKind::Unavailable,
             Self::Lost { .. } => ErrorKind::Corrupt,
@@ -339,9 +318,6 @@ impl ClusterError {
             Self::VolumeExists(_) => "choose another name".into(),
             Self::NoSnapshot { volume, .. } => format!("see `{}`", command!("snapshot list {}", volume)),
             Self::RollbackInUse { .. } => "shut down the guest first, or run `xsan volume unmap` on the host of a mapped device; nothing was changed".into(),
-            Self::Held { .. } => {
-                "upgrade all hosts and run `xsan cluster upgrade finalize`, which rules out a downgrade; then try again".into()
-            }
             Self::SilentHosts(_) => {
                 "bring the hosts back and try again; for a host that will not return, run `xsan node drain \
                  NAME`, then `xsan node remove NAME`".into()
@@ -363,7 +339,6 @@ impl ClusterError {
             }
             Self::OlderCopy { path, .. } => format!(
                 "if the current disk still exists, add that instead (docs/recover/disk.md); otherwise run `{}`, which rebuilds what this copy lacks", command!("device add {} --accept-data-loss", path.display())),
-            Self::AddedAlready { .. } => "if the disk was missing, it has returned by itself: check `xsan health`. To finish a `device replace`, or to release the path of a failed disk, run `xsan device remove OLD`".into(),
             Self::GivenUp { .. } => {
                 "keep the disk while `xsan health` reports a problem, because it may hold the only copy of some \
                  data; then see docs/recover/disk.md, \"Reusing a disk\""
@@ -379,12 +354,6 @@ impl ClusterError {
             Self::Foreign { .. } => {
                 "return the disk to its original host; to move or reuse it, see docs/recover/disk.md".into()
             }
-            Self::Member(dir) => format!(
-                "see `xsan status`; `xsan cluster token` prints a join token. To join another cluster, remove the \
-                 node from this one first: see docs/operate/hosts-and-disks.md, \"Removing a host\". Only if a \
-                 recovery left this host out, stop its daemon, run `rm {}`, and join with --replace",
-                shell(dir.join("identity.json"))
-            ),
             Self::Disk(_) => "specify a blank, unused disk; `lsblk -f` lists the disks and their contents".into(),
             Self::NodeCount { found, .. } => format!("omit `--nodes`, or pass `--nodes {found}`"),
             Self::Meta(MetaError::DeviceInUse(_)) => {

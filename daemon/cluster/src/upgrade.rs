@@ -66,7 +66,15 @@ pub fn oldest_release(version: u16) -> &'static str {
 }
 
 fn check_not_held(view: &MetaState, needed: u16) -> Result<(), ClusterError> {
-    if is_held(view) { Err(ClusterError::Held { version: view.version(), needed }) } else { Ok(()) }
+    (!is_held(view)).ok_or_else(|| {
+        let version = view.version();
+        let message = format!(
+            "this operation requires feature version {needed}, but version {version} is held to allow a downgrade"
+        );
+        let next_step =
+            "upgrade all hosts and run `xsan cluster upgrade finalize`, which rules out a downgrade; then try again";
+        refused(ErrorKind::Invalid, message, next_step).with_code(xsan_api::ErrorCode::UpgradeRequired)
+    })
 }
 
 /// Stores the intent to raise the feature version, in place of a hold if there is one.
@@ -226,7 +234,9 @@ mod tests {
         let mut held = before.clone();
         held.apply(&hold).expect("first");
         assert_eq!(held.apply(&raise), Err(MetaError::RecordChanged));
-        assert!(matches!(check_not_held(&held, FEATURE_VERSION), Err(ClusterError::Held { .. })));
+        assert!(
+            matches!(check_not_held(&held, FEATURE_VERSION), Err(ClusterError::Api(it)) if it.code == "upgrade_required")
+        );
 
         let mut raised = before;
         raised.apply(&raise).expect("first");

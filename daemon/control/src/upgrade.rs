@@ -13,7 +13,8 @@ pub fn status(facts: &Facts) -> UpgradeStatus {
     let nodes = facts.nodes.iter().map(|node| {
         let report = node.reported();
         let supported = report.map(|report| report.metadata_version);
-        NodeRelease::new(node_name(view, node.id), report.and_then(|report| report.version.clone()), supported)
+        let version = report.and_then(|report| report.version.clone());
+        NodeRelease { name: node_name(view, node.id), version, supported_feature_version: supported }
     });
     // The log may already contain a command of a pending version.
     let pending = pending_version(view);

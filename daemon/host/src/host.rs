@@ -174,7 +174,7 @@ impl Host {
         let (consensus, peers) = (Arc::clone(&member.consensus), Arc::clone(&member.peers));
         let what = format!("cannot read the audit log and the events in {}", dir.join("log").display());
         let logs = Logs::open(&member, parts.logs).await.map_err(ClusterError::io(what))?;
-        let (registry, buffers) = (Registry::new(), storage.buffers().clone());
+        let (registry, buffers) = (Registry::default(), storage.buffers().clone());
         let (cache, segments) = (Arc::clone(&budget.cache), Arc::clone(&budget.segments));
         let volumes = VolumeManager::new(
             env.clone(),

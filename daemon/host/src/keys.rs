@@ -19,7 +19,7 @@ pub(crate) struct OfHost {
 impl KeyHost for OfHost {
     /// It reads the settings again, so that a key can be supplied without a restart.
     fn source(&self) -> Option<Source> {
-        let edited = self.file.path.get().and_then(|path| {
+        let edited = self.file.path.as_ref().and_then(|path| {
             Settings::read(path).inspect_err(|error| tracing::warn!(%error, "cannot read the settings again")).ok()
         });
         let Settings { key_file, key_command, .. } = edited.as_ref().unwrap_or(&self.settings);

@@ -169,7 +169,7 @@ impl Parts {
         let storage = storage.with_history(&group, &identity.authority);
         let node = storage.open_node(identity.cluster, identity.node).await?;
         let (platform, paths) = (Arc::new(Os(storage.clone())), settings.device_paths(dir));
-        let (mut disks, opened) = Disks::open_on(platform, &storage, &node, &settings.name, dir, paths).await;
+        let (mut disks, opened) = Disks::open(platform, &storage, &node, &settings.name, dir, paths).await;
         disks.use_stable_names(|renamed| crate::settings::devices::rename(file, renamed));
         let mut readable = disks.responding();
         readable.extend(opened.clone());

@@ -127,11 +127,6 @@ impl<S> Default for Routes<S> {
 }
 
 impl<S: Clone + Send + Sync + 'static> Routes<S> {
-    /// No routes.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Adds the handler of an operation. It compiles only if their types agree.
     pub fn serve<H, T: 'static, A, Q, B, R>(mut self, Operation { rule, .. }: Operation<Q, B, R>, handler: H) -> Self
     where

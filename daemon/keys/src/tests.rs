@@ -88,7 +88,7 @@ async fn metadata() -> RaftGroup {
     for command in commands.into_iter().chain((0..VOLUMES).map(volume)) {
         state.apply(&command).unwrap();
     }
-    let (env, files) = (OsRuntime::current(), Arc::new(MemoryDirectory::new()));
+    let (env, files) = (OsRuntime::current(), Arc::new(MemoryDirectory::default()));
     RaftGroup::create(&env, files, Arc::new(Alone), GroupOptions::default(), node, state).await.unwrap()
 }
 

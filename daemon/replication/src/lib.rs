@@ -37,7 +37,6 @@ pub use replicator::Replicator;
 pub use site::Site;
 pub use tasks::{Task, Tasks};
 
-use xsan_api::ApiError;
 use xsan_cluster::{ClusterError, refused};
 use xsan_types::ErrorKind;
 

@@ -185,7 +185,7 @@ impl Link {
             let next_step =
                 error.next_step.as_deref().map(|step| format!("at site {}: {}", self.peer, sanitized(step)));
             let message = format!("site {} reports: {}", self.peer, sanitized(&error.message));
-            refused(error.error_kind(), message, &next_step.unwrap_or_default())
+            refused(error.error_kind(), message, next_step.unwrap_or_default())
         })
     }
 

@@ -53,7 +53,7 @@ impl Export for FencedExport {
         ready(Err(ExportError::Io))
     }
 
-    fn zero(&self, _: u64, _: u64, _: bool, _: bool) -> Outcome<()> {
+    fn zero(&self, _: u64, _: u64, _: bool) -> Outcome<()> {
         ready(Err(ExportError::Io))
     }
 

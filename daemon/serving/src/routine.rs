@@ -38,7 +38,7 @@ pub(crate) async fn follow<T, F: Future<Output = Result<T, ClusterError>>>(
         match attempt().await {
             Err(error) if has_moved(&error) && env.now().since(since) < FOLLOW_FOR => env.sleep(REPEAT_AFTER).await,
             Err(error) if has_moved(&error) => {
-                let next_step = "check `xsan health`, then try again".into();
+                let next_step = "check `xsan health`, then try again";
                 return Err(refused(ErrorKind::Unavailable, error.to_string(), next_step));
             }
             outcome => return outcome,

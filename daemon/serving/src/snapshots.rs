@@ -36,8 +36,7 @@ pub async fn until_named<T, F: Future<Output = Result<T, ClusterError>>>(
             outcome => return outcome,
         }
     }
-    let message =
-        "the volume kept moving between nodes, or other snapshots kept interfering; no snapshot was created".into();
+    let message = "the volume kept moving between nodes, or other snapshots kept interfering; no snapshot was created";
     Err(refused(ErrorKind::Unavailable, message, "try again"))
 }
 

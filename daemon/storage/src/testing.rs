@@ -43,7 +43,7 @@ pub(crate) async fn metadata(env: &Env) -> Arc<dyn Consensus> {
     for command in &commands {
         state.apply(command).expect("accepted");
     }
-    let files = Arc::new(MemoryDirectory::new());
+    let files = Arc::new(MemoryDirectory::default());
     let replica = RaftGroup::create(env, files, Arc::new(Alone), Default::default(), NodeId(1), state).await;
     Arc::new(replica.expect("created"))
 }

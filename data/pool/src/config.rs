@@ -76,7 +76,7 @@ impl PoolConfig {
             scheme,
             limits: WorkLimits::default(),
             map_wait: Duration::from_secs(2),
-            registry: Registry::new(),
+            registry: Registry::default(),
             news: News::default(),
             loads: Arc::default(),
         }

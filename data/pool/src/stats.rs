@@ -65,10 +65,10 @@ mod tests {
 
     #[test]
     fn counters_are_listed_under_the_pools_name() {
-        let registry = Registry::new();
+        let registry = Registry::default();
         let stats = Stats::new(&registry, "fast");
         stats.reads.add(3);
         assert_eq!(stats.snapshot().reads, 3);
-        assert!(registry.prometheus().contains("xsan_pool_reads_total{pool=\"fast\"} 3"));
+        assert!(xsan_env::metrics::render(&registry.snapshot()).contains("xsan_pool_reads_total{pool=\"fast\"} 3"));
     }
 }

@@ -164,11 +164,6 @@ pub struct Sample {
 pub struct Registry(Arc<Mutex<BTreeMap<String, (&'static str, Counter)>>>);
 
 impl Registry {
-    /// An empty registry.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// The counter of this name, made at the first call.
     pub fn counter(&self, name: impl Into<String>, help: &'static str) -> Counter {
         self.0.lock().entry(name.into()).or_insert_with(|| (help, Counter::default())).1.clone()
@@ -182,11 +177,6 @@ impl Registry {
             value: Value::Counter(counter.get()),
         };
         self.0.lock().iter().map(sample).collect()
-    }
-
-    /// All counters in the Prometheus text format.
-    pub fn prometheus(&self) -> String {
-        render(&self.snapshot())
     }
 }
 
@@ -245,7 +235,7 @@ mod tests {
 
     #[test]
     fn handles_of_one_name_share_their_value_and_a_snapshot_shows_all() {
-        let registry = Registry::new();
+        let registry = Registry::default();
         let counter = registry.counter("xsan_a_total", "counts");
         registry.clone().counter("xsan_a_total", "counts").add(2);
         counter.inc();
@@ -276,7 +266,7 @@ mod tests {
 
     #[test]
     fn the_prometheus_text_groups_families_and_cumulates_buckets() {
-        let registry = Registry::new();
+        let registry = Registry::default();
         registry.counter("xsan_x_total{device=\"d1\"}", "first").add(1);
         registry.counter("xsan_x_total{device=\"d2\"}", "first").add(2);
         registry.counter("xsan_x_total_more", "second");
@@ -303,9 +293,9 @@ mod tests {
 
     #[test]
     fn labels_may_have_any_text() {
-        let registry = Registry::new();
+        let registry = Registry::default();
         registry.counter(labelled("xsan_x_total", &[("a", "\"}\n\\"), ("b", "{")]), "first");
-        let text = registry.prometheus();
+        let text = render(&registry.snapshot());
         assert_eq!(text.lines().last(), Some(r#"xsan_x_total{a="\"}\n\\",b="{"} 0"#));
     }
 }

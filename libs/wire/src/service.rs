@@ -99,11 +99,6 @@ pub struct Services {
 }
 
 impl Services {
-    /// None; everybody of the cluster is let in.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Offers a storage node.
     #[must_use]
     pub fn with_node(mut self, node: Arc<dyn NodeApi>) -> Self {

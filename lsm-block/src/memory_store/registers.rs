@@ -33,11 +33,6 @@ struct State {
 pub struct MemoryRegisters(Arc<Mutex<State>>);
 
 impl MemoryRegisters {
-    /// No volumes.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Makes a volume.
     ///
     /// # Panics

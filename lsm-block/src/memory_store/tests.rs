@@ -185,7 +185,7 @@ fn planned_faults_hit_the_call_they_are_planned_for() {
 
 #[test]
 fn a_register_answers_a_repeated_change_as_the_first_time() {
-    let registers = MemoryRegisters::new();
+    let registers = MemoryRegisters::default();
     registers.create(VOLUME, 1 << 20);
     let take = |token| registers.change(VOLUME, Generation(0), 0, ChangeToken(token), RegisterChange::Take);
     registers.lose_request(1);
@@ -203,7 +203,7 @@ fn a_register_answers_a_repeated_change_as_the_first_time() {
 #[should_panic(expected = "is not decided")]
 fn deleting_an_undecided_name_is_a_bug() {
     let store = MemoryStore::new(MemoryConfig::default());
-    let registers = MemoryRegisters::new();
+    let registers = MemoryRegisters::default();
     registers.create(VOLUME, 1 << 20);
     store.check_against(&registers);
     let generation = now(registers.change(VOLUME, Generation(0), 0, ChangeToken(1), RegisterChange::Take)).unwrap();
@@ -228,7 +228,8 @@ fn deleting_an_undecided_name_is_a_bug() {
 #[allow(clippy::disallowed_methods, reason = "a test may own its runtime")]
 async fn a_512e_disk_replaces_a_member_with_512_byte_records_and_a_4kn_disk_does_not() {
     for (logical_sector, members) in [(512, 3), (4096, 2)] {
-        let (store, registers, id) = (MemoryStore::new(MemoryConfig::default()), MemoryRegisters::new(), VolumeId(1));
+        let (store, registers, id) =
+            (MemoryStore::new(MemoryConfig::default()), MemoryRegisters::default(), VolumeId(1));
         registers.create(id, 1 << 20);
         let config = crate::VolumeConfig {
             id,

@@ -161,7 +161,7 @@ impl Rig {
     pub fn on(env: &Env, config: MemoryConfig, ack: AckPolicy) -> Self {
         let seed = config.seed;
         let store = MemoryStore::new(config);
-        let registers = MemoryRegisters::new();
+        let registers = MemoryRegisters::default();
         registers.create(VOLUME, SIZE);
         store.check_against(&registers);
         Self {

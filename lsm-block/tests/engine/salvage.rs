@@ -136,7 +136,7 @@ fn an_outdated_register_hides_no_data_and_confirms_none() {
         written.restart().await;
         written.write(200..900, 2).await;
         written.volume.close().await.expect("a hand-over");
-        let registers = MemoryRegisters::new();
+        let registers = MemoryRegisters::default();
         registers.create(VOLUME, SIZE);
         let Register { generation, version, .. } = take(&registers, 1).await;
         let checkpoint = RegisterChange::Checkpoint(outdated);

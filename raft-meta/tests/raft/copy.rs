@@ -39,7 +39,7 @@ impl Stored {
 #[test]
 fn a_copy_equals_the_state_except_for_the_secrets() {
     in_a_world(|env| async move {
-        let group = create(&env, &MemoryDirectory::new()).await.unwrap();
+        let group = create(&env, &MemoryDirectory::default()).await.unwrap();
         let (key, secret_hash) = ("the private key", [0x5a; 32]);
         let authority = Authority { certificate: "the certificate".into(), key: key.into() };
         let token = TokenRecord { secret_hash, expires_millis: 9, uses_left: 1 };
@@ -94,7 +94,7 @@ fn a_copy_has_neither_the_settings_of_a_target_nor_the_definition_of_a_guest() {
         const TABLE: Table = if IS_TARGET { Table::Notifications } else { Table::Replication };
     }
     in_a_world(|env| async move {
-        let group = create(&env, &MemoryDirectory::new()).await.unwrap();
+        let group = create(&env, &MemoryDirectory::default()).await.unwrap();
         let mut copy = Stored::default();
         for step in 0..4 {
             let (view, mut records) = (group.view(), Transaction::default());
@@ -138,7 +138,7 @@ fn a_change_among_ten_thousand_volumes_adds_only_its_command() {
         state.apply(&command).unwrap();
     }
     in_a_world(|env| async move {
-        let (files, options) = (Arc::new(MemoryDirectory::new()), GroupOptions::default());
+        let (files, options) = (Arc::new(MemoryDirectory::default()), GroupOptions::default());
         let group = RaftGroup::create(&env, files, Arc::new(Nowhere), options, NODE, state).await.unwrap();
         let mut copy = Stored::default();
         copy.follow(&group);

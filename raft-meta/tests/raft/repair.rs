@@ -26,7 +26,7 @@ async fn open(env: &Env, disk: &MemoryDirectory) -> Result<RaftGroup, FormatErro
 
 /// The directory of a stopped replica, and its id.
 async fn used(env: &Env) -> (MemoryDirectory, ReplicaId) {
-    let disk = MemoryDirectory::new();
+    let disk = MemoryDirectory::default();
     let group = create(env, &disk).await.unwrap();
     for number in 1..=3 {
         group.propose(add_node(number)).await.unwrap();

@@ -25,7 +25,7 @@ async fn start(env: &Env, disk: &MemoryDirectory, statement: &[u8]) -> RaftGroup
 
 /// An image of a single voter, and what that voter has stated after one more start and command.
 async fn image(env: &Env) -> (MemoryDirectory, Vec<u8>) {
-    let (disk, image) = (MemoryDirectory::new(), MemoryDirectory::new());
+    let (disk, image) = (MemoryDirectory::default(), MemoryDirectory::default());
     let group = create(env, &disk).await.unwrap();
     group.propose(Command::RaiseVersion { version: HISTORY_SINCE }).await.unwrap();
     group.close().await;

@@ -62,7 +62,7 @@ pub fn add_node(number: u32) -> Command {
 #[test]
 fn a_lone_voter_serves_at_once_keeps_everything_and_sets_no_timer() {
     let executor = in_a_world(|env| async move {
-        let disk = MemoryDirectory::new();
+        let disk = MemoryDirectory::default();
         let group = create(&env, &disk).await.unwrap();
         for number in 1..=40 {
             assert_eq!(group.propose(add_node(number)).await, Ok(Outcome::Node(NodeId(number))));
@@ -86,7 +86,7 @@ fn a_lone_voter_serves_at_once_keeps_everything_and_sets_no_timer() {
 #[test]
 fn registers_are_served_in_the_words_of_an_owner() {
     in_a_world(|env| async move {
-        let (disk, volume) = (MemoryDirectory::new(), VolumeId(1));
+        let (disk, volume) = (MemoryDirectory::default(), VolumeId(1));
         let group = create(&env, &disk).await.unwrap();
         let registers = RegisterClient::new(Arc::new(group.clone()));
         assert_eq!(registers.read(volume).await, Err(RegisterError::NotFound));
@@ -118,7 +118,7 @@ fn registers_are_served_in_the_words_of_an_owner() {
 
 /// A directory with the snapshot of a new cluster, and this log.
 async fn single_replica(log: &[u8]) -> MemoryDirectory {
-    let (disk, cluster) = (MemoryDirectory::new(), ClusterId(u128::from_le_bytes(log[16..32].try_into().unwrap())));
+    let (disk, cluster) = (MemoryDirectory::default(), ClusterId(u128::from_le_bytes(log[16..32].try_into().unwrap())));
     let snapshot = raft_meta::format::encode_snapshot(&MetaState::new(cluster, false), 0);
     disk.replace_atomic("meta.log", log.to_vec()).await.unwrap();
     disk.replace_atomic("meta.snapshot", snapshot).await.unwrap();
@@ -164,7 +164,7 @@ fn no_failing_operation_loses_what_was_answered() {
         for nth in 1..60 {
             for at in [FaultAt::Before, FaultAt::After] {
                 in_a_world(move |env| async move {
-                    let disk = MemoryDirectory::new();
+                    let disk = MemoryDirectory::default();
                     let Ok(group) = create(&env, &disk).await else { return };
                     disk.fail_nth(nth, at, errno);
                     let mut told = Vec::new();
@@ -196,7 +196,7 @@ fn no_failing_operation_loses_what_was_answered() {
 #[test]
 fn a_directory_that_lost_one_of_its_files_is_refused_and_not_made_anew() {
     in_a_world(|env| async move {
-        let disk = MemoryDirectory::new();
+        let disk = MemoryDirectory::default();
         let group = create(&env, &disk).await.unwrap();
         group.propose(add_node(1)).await.unwrap();
         group.close().await;
@@ -208,7 +208,7 @@ fn a_directory_that_lost_one_of_its_files_is_refused_and_not_made_anew() {
         disk.replace_atomic(RAFT_SNAPSHOT_FILE, snapshot).await.unwrap();
         disk.remove(RAFT_LOG_FILE).await.unwrap();
         assert!(matches!(open(&env, &disk).await, Err(FormatError::LogMissing)));
-        let empty = MemoryDirectory::new();
+        let empty = MemoryDirectory::default();
         assert!(matches!(open(&env, &empty).await, Err(FormatError::Absent)));
         empty.replace_atomic("meta.snapshot", Vec::new()).await.unwrap();
         assert!(matches!(create(&env, &empty).await, Err(FormatError::Exists)));
@@ -221,8 +221,8 @@ fn a_wiped_node_comes_back_under_another_id() {
         let join = |disk: MemoryDirectory| {
             RaftGroup::join(&env, Arc::new(disk), Arc::new(Nowhere), GroupOptions::default(), CLUSTER)
         };
-        let first = join(MemoryDirectory::new()).await.unwrap();
-        let wiped = join(MemoryDirectory::new()).await.unwrap();
+        let first = join(MemoryDirectory::default()).await.unwrap();
+        let wiped = join(MemoryDirectory::default()).await.unwrap();
         assert_ne!(first.replica(), wiped.replica());
     });
 }
@@ -231,7 +231,7 @@ fn a_wiped_node_comes_back_under_another_id() {
 fn nobody_waits_for_ever() {
     in_a_world(|env| async move {
         let options = GroupOptions::default();
-        let join = RaftGroup::join(&env, Arc::new(MemoryDirectory::new()), Arc::new(Nowhere), options, CLUSTER);
+        let join = RaftGroup::join(&env, Arc::new(MemoryDirectory::default()), Arc::new(Nowhere), options, CLUSTER);
         let alone = join.await.unwrap();
         assert_eq!(alone.propose(add_node(1)).await, Err(MetaError::NoAnswer));
         assert_eq!(alone.read_barrier().await, Err(MetaError::NoAnswer));
@@ -244,7 +244,7 @@ fn nobody_waits_for_ever() {
 #[test]
 fn the_leader_refuses_to_leave_and_to_promote_strangers() {
     in_a_world(|env| async move {
-        let group = create(&env, &MemoryDirectory::new()).await.unwrap();
+        let group = create(&env, &MemoryDirectory::default()).await.unwrap();
         let step = |replica, role| vec![raft_meta::raft::Step { replica, node: NODE, role }];
         assert!(group.change_members(step(group.replica(), Role::Removed)).await.is_err());
         assert!(group.change_members(step(ReplicaId(9), Role::Voter)).await.is_err());
@@ -269,7 +269,7 @@ fn a_log_that_does_not_fit_an_installed_snapshot_goes_on_behind_it() {
             let header = LogHeader { cluster: CLUSTER, replica: ReplicaId(1), start: 1, base_index: 1, base_term: 1 };
             let entries: Vec<LogEntry> = (2..2 + length).map(nothing).collect();
             let state = HardState { term: 7, vote: 3, commit: 1 };
-            let disk = MemoryDirectory::new();
+            let disk = MemoryDirectory::default();
             disk.replace_atomic(RAFT_LOG_FILE, encode_log(&header, &state, &entries)).await.unwrap();
             disk.replace_atomic(RAFT_SNAPSHOT_FILE, encode_raft_snapshot(&machine)).await.unwrap();
             let group = open(&env, &disk).await.unwrap();

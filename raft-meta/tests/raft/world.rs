@@ -124,7 +124,7 @@ impl World {
         let executor = Executor::new(setup.seed);
         let slot = |number| Slot {
             node: NodeId(number),
-            disk: MemoryDirectory::new(),
+            disk: MemoryDirectory::default(),
             owner: 0,
             replica: ReplicaId(0),
             group: None,

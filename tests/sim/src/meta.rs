@@ -108,7 +108,7 @@ impl MetaGroup {
             cut: Mutex::default(),
         };
         let replica =
-            || Replica { files: MemoryDirectory::new(), process: Mutex::default(), running: Mutex::default() };
+            || Replica { files: MemoryDirectory::default(), process: Mutex::default(), running: Mutex::default() };
         Self {
             executor: executor.clone(),
             cluster: link.view().cluster,

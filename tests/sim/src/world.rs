@@ -666,7 +666,7 @@ impl World {
         if let Some(keys) = self.keys.clone() {
             manager.set_keys(keys);
         }
-        let served = Arc::new(Pools::new(&env, &Registry::new(), &buffers, &peers, &manager, self.bucket.reach()));
+        let served = Arc::new(Pools::new(&env, &Registry::default(), &buffers, &peers, &manager, self.bucket.reach()));
         served.follow(&meta.view()).expect("maps that fit");
         drop(env.spawn("pools", pools::follow(Arc::clone(&served))));
         drop(env.spawn("devices", pools::poll_devices(served)));

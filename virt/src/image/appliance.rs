@@ -7,7 +7,7 @@ use super::input::counted;
 use super::ovf::{self, Checksum, OvfDisk, OvfFile};
 use super::part::{Joined, Part};
 use super::{COPY_AGAIN, of_file};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use percent_encoding::percent_decode_str;
 use ring::digest::Context;
 use rustix::fs::{Mode, OFlags};

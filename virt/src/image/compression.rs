@@ -2,7 +2,7 @@
 
 use super::of_file;
 use super::part::{Part, in_memory};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::process::{Child, ChildStdout, Command, Stdio};

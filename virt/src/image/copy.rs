@@ -1,7 +1,7 @@
 //! Copies the data of a disk: one end reads while the other writes. Holes are neither read nor written.
 
 use super::source::Source;
-use crate::error::Error;
+use crate::Error;
 use futures::TryFutureExt;
 use std::ops::Range;
 use tokio::sync::mpsc;

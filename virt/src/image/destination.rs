@@ -4,7 +4,7 @@ use super::copy::{Disk, Piece, REQUESTS, flush, wait};
 use super::room;
 use super::source::{WHOLE_DISK, mapped};
 use super::volume::{NewVolume, check_key, of_volume, open, settled, with_clients};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use std::time::Duration;
 use tokio::sync::mpsc::{self, Receiver};
 use xsan_api::client::Client;

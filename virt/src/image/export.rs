@@ -7,7 +7,7 @@ use super::source::Source;
 use super::target::Target;
 use super::volume::{check_key, of_volume, open, settled};
 use super::{of_file, of_image};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use futures::TryFutureExt;
 use rustix::fs::OFlags;
 use serde::Serialize;

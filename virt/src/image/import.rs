@@ -11,7 +11,7 @@ use super::raw::Inspection;
 use super::source::Source;
 use super::volume::NewVolume;
 use super::{COPY_AGAIN, of_file, of_image};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use futures::future::join_all;
 use std::ops::Range;
 use std::path::PathBuf;

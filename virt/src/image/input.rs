@@ -10,7 +10,7 @@ use super::import::{Event, ImportOptions, Observer};
 use super::part::{Joined, Part, in_memory};
 use super::raw::{self, Inspection};
 use super::{COPY_AGAIN, IN_USE, container, of_file, qcow, qemu, vhdx, vmdk};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use std::fs::File;
 use std::io::{self, Cursor, IsTerminal, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;

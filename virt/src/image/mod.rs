@@ -35,7 +35,7 @@ pub use self::origin::Origin;
 pub use self::room::spare_bytes;
 pub use self::volume::{NewVolume, of_volume, open};
 
-use crate::error::{Error, error};
+use crate::{Error, error};
 use std::io;
 use xsan_gateway::client::ClientError;
 use xsan_types::ErrorKind;

@@ -3,7 +3,7 @@
 use super::copy::{PIECE_BYTES, Piece};
 use super::format::Format;
 use super::of_file;
-use crate::error::{Error, error};
+use crate::{Error, error};
 use serde_json::json;
 use std::fs::File;
 use std::io::{self, Read};

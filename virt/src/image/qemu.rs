@@ -3,7 +3,7 @@
 use super::COPY_AGAIN;
 use super::copy::Disk;
 use super::format::Format;
-use crate::error::{Error, error};
+use crate::{Error, error};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::{File, Permissions};

@@ -6,7 +6,7 @@ use super::import::{Event, Observer};
 use super::part::Part;
 use super::partitions::{self, LARGE_SECTOR, Layout, Survey};
 use super::{COPY_AGAIN, container};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;

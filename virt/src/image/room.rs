@@ -2,7 +2,7 @@
 //! unknown, and zeroes and compression reduce it.
 
 use super::copy::Piece;
-use crate::error::{Error, error};
+use crate::{Error, error};
 use std::time::Duration;
 use tokio::sync::mpsc::{Receiver, Sender};
 use xsan_api::client::Client;

@@ -2,7 +2,7 @@
 
 use super::copy::Disk;
 use super::reason;
-use crate::error::{Error, error};
+use crate::{Error, error};
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{VolumeInfo, command};

@@ -1,7 +1,7 @@
 //! [`Libvirt`] through libvirt's library. Its calls block, so they run on the runtime's blocking threads.
 
 use super::{Libvirt, Scope, State, Versions, events, filesystems, no_such_guest, unreachable};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use futures::stream::BoxStream;
 use std::sync::Arc;
 use virt::connect::Connect;

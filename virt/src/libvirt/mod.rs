@@ -14,7 +14,7 @@ pub use library::{connect, define, open};
 #[cfg(not(feature = "libvirt"))]
 pub use virsh::{connect, define};
 
-use crate::error::{Error, error};
+use crate::{Error, error};
 use futures::stream::BoxStream;
 use xsan_types::ErrorKind::{NotFound, Unavailable};
 

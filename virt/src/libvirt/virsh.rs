@@ -1,7 +1,7 @@
 //! [`Libvirt`] through `virsh`, for builds that do not link libvirt's library.
 
 use super::{Libvirt, Scope, State, Versions, no_such_guest, unreachable};
-use crate::error::{Error, error};
+use crate::{Error, error};
 use futures::stream::{self, BoxStream, StreamExt};
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

@@ -96,7 +96,11 @@ mod tests {
     use super::*;
 
     fn advice(version: u16, held: bool, of_n2: Option<u16>) -> String {
-        let nodes = [("n1", Some(24)), ("n2", of_n2)].map(|(name, it)| NodeRelease::new(name.into(), None, it));
+        let nodes = [("n1", Some(24)), ("n2", of_n2)].map(|(name, it)| NodeRelease {
+            name: name.into(),
+            version: None,
+            supported_feature_version: it,
+        });
         next_step(&UpgradeStatus::new(version, "0.2.0".into(), held, nodes.into()))
     }
 

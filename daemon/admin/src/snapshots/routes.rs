@@ -21,7 +21,7 @@ const OPERATOR_LOCK_DAYS_MAX: u64 = 90;
 const EVERY_SECONDS_MIN: u32 = 60;
 
 pub(crate) fn routes() -> Routes {
-    Routes::new()
+    Routes::default()
         .serve(op::list_snapshots(), list::all)
         .serve(op::create_snapshot(), create)
         .serve(op::list_volume_snapshots(), list::of_volume)

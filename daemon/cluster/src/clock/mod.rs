@@ -163,7 +163,7 @@ impl Member {
             };
             tries += 1;
             if !awaits_reading || tries > READING_TRIES {
-                let (message, next_step) = (format!("cannot lock a snapshot, because {reason}"), next_step.into());
+                let message = format!("cannot lock a snapshot, because {reason}");
                 return Err(refused(ErrorKind::Unavailable, message, next_step));
             }
             self.env.sleep(READING_EVERY).await;

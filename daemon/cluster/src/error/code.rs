@@ -11,7 +11,6 @@ pub(super) fn of(error: &ClusterError) -> Option<ErrorCode> {
         E::HasClones { .. } => ErrorCode::HasClones,
         E::InUse { .. } | E::RollbackInUse { .. } => ErrorCode::InUse,
         E::WouldLoseData(_) => ErrorCode::WouldLoseData,
-        E::Held { .. } => ErrorCode::UpgradeRequired,
         E::Meta(error) => return of_metadata(error),
         _ => return None,
     })

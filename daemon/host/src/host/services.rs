@@ -95,7 +95,7 @@ pub(super) fn services(
     let admission =
         move |node: NodeId| consensus.view().nodes.get(&node).is_none_or(|node| node.state != NodeState::Removed);
     let links = Arc::clone(&membership.links);
-    Services::new()
+    Services::default()
         .with_tunnels(move |node| links.connector(node))
         .with_node(storage)
         .with(ServiceId::META, Arc::new(MetaService(Arc::clone(&membership.links))))

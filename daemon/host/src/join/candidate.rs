@@ -261,7 +261,7 @@ mod tests {
         let certificate = ca.issue(node, key.public()).expect("a certificate");
         let tls = Tls::new(env, CLUSTER, ca.certificate_pem(), &certificate, &key.pem()).expect("usable");
         let endpoint = Endpoint::new(env, BufPool::new(0, 4 << 20), CLUSTER, node).with_tls(tls);
-        let server = Server::new(&endpoint, Services::new().with_join(Arc::new(FixedAnswer(answer))));
+        let server = Server::new(&endpoint, Services::default().with_join(Arc::new(FixedAnswer(answer))));
         let listener = Listener::tcp("127.0.0.1:0".parse().expect("an address")).await.expect("listening");
         let address = listener.tcp_address().expect("an address").to_string();
         drop(env.spawn("member", async move { server.serve(listener).await }));

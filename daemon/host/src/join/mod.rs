@@ -144,7 +144,16 @@ fn earlier_cluster(dir: &Path) -> Option<ClusterId> {
 
 async fn begin(env: &Env, place: &Place) -> Result<std::fs::File, ClusterError> {
     let refuse_member = || match Identity::read(&place.dir)? {
-        Some(_) => Err(ClusterError::Member(place.dir.clone())),
+        Some(_) => Err(xsan_cluster::refused(
+            xsan_types::ErrorKind::Exists,
+            format!("{} already belongs to a cluster", place.dir.display()),
+            format!(
+                "see `xsan status`; `xsan cluster token` prints a join token. To join another cluster, remove the \
+                 node from this one first: see docs/operate/hosts-and-disks.md, \"Removing a host\". Only if a \
+                 recovery left this host out, stop its daemon, run `rm {}`, and join with --replace",
+                xsan_env::quote::shell(place.dir.join("identity.json"))
+            ),
+        )),
         None => Ok(()),
     };
     // The daemon of a member has the lock.
@@ -228,6 +237,6 @@ mod tests {
             drop(lock);
         };
         let (second, ()) = futures::join!(begin(&env, &place), first);
-        assert!(matches!(second, Err(ClusterError::Member(_))), "{second:?}");
+        assert!(matches!(second, Err(ClusterError::Api(ref it)) if it.kind == "exists"), "{second:?}");
     }
 }

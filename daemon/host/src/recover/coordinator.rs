@@ -176,7 +176,7 @@ impl Coordinator {
         let service =
             SessionService { session: self.session.clone(), cluster: survey.cluster, secret_hash: token.secret_hash() };
         let endpoint = Endpoint::new(env, BufPool::new(0, 4 << 20), survey.cluster, survey.node).with_tls(tls);
-        let server = Server::new(&endpoint, Services::new().with_join(Arc::new(service)));
+        let server = Server::new(&endpoint, Services::default().with_join(Arc::new(service)));
         let listen = self.survivor.listen(address);
         let listener = Listener::tcp(listen).await.map_err(ClusterError::io(format!("cannot listen on {listen}")))?;
         self.server = Some(server.clone());

@@ -18,7 +18,7 @@ async fn handler(_: axum::Extension<Caller>) -> Result<Json<Done>, !> {
 
 async fn start(limits: &'static Limits) -> SocketAddr {
     let (env, view) = (OsRuntime::current(), Arc::new(MetaState::new(ClusterId(1), false)));
-    let api = Routes::new().serve(xsan_api::op::check_volume_key(), handler).into_router(|it| it, |it| it);
+    let api = Routes::default().serve(xsan_api::op::check_volume_key(), handler).into_router(|it| it, |it| it);
     let clock = Arc::new(|| xsan_cluster::clock::ClusterTime::of_clock(0));
     let site = Site::new(env.clone(), Arc::new(move || Arc::clone(&view)), clock, api, Router::new());
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into()).await.expect("a port");

@@ -99,7 +99,7 @@ impl Runner {
             let must_encrypt = offered.is_encrypted && !volume.is_some_and(|volume| view.encrypts(volume));
             if must_encrypt && let Err(error) = self.site.serving.keys().enable().await {
                 let message = format!("volume {} is encrypted, but this site cannot encrypt it: {error}", offered.name);
-                return Err(refused(error.kind(), message, &error.next_step().unwrap_or_default()));
+                return Err(refused(error.kind(), message, error.next_step().unwrap_or_default()));
             }
             let must_restrict = volume.is_some_and(|volume| restriction(&view, offered, volume).is_some());
             if must_encrypt

@@ -132,7 +132,7 @@ impl Serving {
     /// Runs a command if a volume has no clients. Its steps fail once one has arrived.
     ///
     /// # Errors
-    /// `in_use` of the number of connected clients; `Disconnected`; there is no quorum; those of `command`.
+    /// `in_use` of the number of connected clients; a client may reconnect; there is no quorum; those of `command`.
     pub async fn run_if_unused<T>(
         &self,
         volume: &raft_meta::Volume,
@@ -185,7 +185,7 @@ impl Serving {
     /// Checks that no client uses a volume without a connection.
     ///
     /// # Errors
-    /// `Disconnected`; there is no quorum.
+    /// a client may reconnect; there is no quorum.
     pub async fn refuse_disconnected(&self, volume: &raft_meta::Volume) -> Result<(), ClusterError> {
         self.ask_all(volume.id, ClientsAction::List).await?.refuse_disconnected(&self.member().view(), volume)
     }

@@ -125,7 +125,7 @@ mod tests {
         let empty = r#"{"version":1,"cursors":[]}"#;
         let newer = golden.replace(r#""version":1"#, r#""version":2"#);
         for (stored, expected) in [(golden, golden), (&newer, empty), (&golden[..40], empty)] {
-            let (directory, cursors) = (MemoryDirectory::new(), Cursors::default());
+            let (directory, cursors) = (MemoryDirectory::default(), Cursors::default());
             directory.replace_atomic(FILE, stored.into()).await.expect("written");
             cursors.load(&directory).await;
             cursors.save(&directory).await.expect("saved");

@@ -112,7 +112,7 @@ async fn a_drain_replaces_a_damaged_copy_at_its_target_and_verifies_nothing_twic
     bench.target.put(bench.moved[19]).await;
     let verify = || bench.target.node.verify_shard(bench.target.device, bench.moved[19]);
     assert!(verify().await.is_err());
-    let (pass, directory) = (bench.drain(), MemoryDirectory::new());
+    let (pass, directory) = (bench.drain(), MemoryDirectory::default());
     copy::copy_all(&pass).await;
     assert_eq!(verify().await, Ok(()));
 

@@ -80,7 +80,7 @@ impl Unopened {
 impl Disks {
     /// Adds the disks at `paths` to `node`, whose name is `name`. The node runs without any disk that cannot be opened. A disk that
     /// another node served last stays closed until the metadata is current. One that takes long is served later.
-    pub async fn open_on(
+    pub async fn open(
         platform: Arc<dyn Platform>,
         storage: &Storage,
         node: &Arc<Node>,

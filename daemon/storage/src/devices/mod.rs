@@ -78,7 +78,7 @@ pub struct Devices {
 }
 
 impl Devices {
-    /// Takes over the result of [`Disks::open_on`], and starts to probe the disks. `on_change` is called when a device was opened or closed.
+    /// Takes over the result of [`Disks::open`], and starts to probe the disks. `on_change` is called when a device was opened or closed.
     pub fn new(
         member: &Member,
         storage: Storage,
@@ -166,14 +166,15 @@ impl Devices {
             self.release(&path, device).await?;
         }
         let served = self.disks.lock().served.clone();
-        if let Some(&device) = served.get(&path) {
-            return match self.member.view().devices.contains_key(&device) {
-                true => Err(ClusterError::AddedAlready { path, device }),
-                false => self.register(device).await,
-            };
+        if let Some(&device) = served.get(&path).filter(|device| !self.member.view().devices.contains_key(device)) {
+            return self.register(device).await;
         }
-        if let Some((_, &device)) = served.iter().find(|(other, _)| refuse_repeated(&path, [*other]).is_err()) {
-            return Err(ClusterError::AddedAlready { path, device });
+        let is_same = |other: &PathBuf| *other == path || refuse_repeated(&path, [other]).is_err();
+        if let Some((_, device)) = served.iter().find(|(other, _)| is_same(other)) {
+            let message = format!("{} is already device {device} of this node", path.display());
+            let next_step = "if the disk was missing, it has returned by itself: check `xsan health`. To finish a `device \
+                             replace`, or to release the path of a failed disk, run `xsan device remove OLD`";
+            return Err(xsan_cluster::refused(xsan_types::ErrorKind::Invalid, message, next_step));
         }
         let disk = self.open_disk(&path).await?;
         self.release_renamed(&disk, &path).await?;
@@ -324,7 +325,7 @@ impl Devices {
         futures::future::join(late, join_all(awaited.into_iter().map(|path| self.await_disk(path)))).await;
     }
 
-    /// Completes what [`Disks::open_on`] has begun.
+    /// Completes what [`Disks::open`] has begun.
     async fn finish_opening(self: &Arc<Self>, late: Late) {
         let (copies, opening, adding) = match late {
             Late::Opening(copies, opening, adding) => (copies, opening, adding),

@@ -41,11 +41,6 @@ struct Content {
 }
 
 impl MemoryDirectory {
-    /// An empty directory.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Makes the `nth` changing operation from now (1 = the next) fail with `errno`.
     pub fn fail_nth(&self, nth: u64, at: FaultAt, errno: i32) {
         let mut state = self.0.lock();

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 async fn both() -> (TempDir, Vec<Arc<dyn Directory>>) {
     let temp = TempDir::with_prefix("files").expect("a directory");
     let os = OsDirectory::open(&OsRuntime::current(), temp.path().join("a/b")).await.expect("made with its parents");
-    (temp, vec![Arc::new(os), Arc::new(MemoryDirectory::new())])
+    (temp, vec![Arc::new(os), Arc::new(MemoryDirectory::default())])
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn bad_names_are_refused() {
 async fn a_power_cut_keeps_what_was_synced_and_a_prefix_of_the_rest() {
     let mut lengths = Vec::new();
     for seed in 0..40 {
-        let directory = MemoryDirectory::new();
+        let directory = MemoryDirectory::default();
         let mut log = directory.append("log").await.expect("made");
         log.append(b"abc".to_vec()).await.expect("fine");
         log.sync().await.expect("fine");
@@ -69,7 +69,7 @@ async fn a_power_cut_keeps_what_was_synced_and_a_prefix_of_the_rest() {
 
 #[tokio::test]
 async fn a_process_crash_keeps_answered_appends_and_kills_the_handle() {
-    let directory = MemoryDirectory::new();
+    let directory = MemoryDirectory::default();
     let mut log = directory.append("log").await.expect("made");
     log.append(b"abc".to_vec()).await.expect("fine");
     directory.crash_process();
@@ -80,7 +80,7 @@ async fn a_process_crash_keeps_answered_appends_and_kills_the_handle() {
 #[tokio::test]
 async fn a_failed_append_leaves_the_file_as_it_was_and_a_failed_sync_poisons() {
     for at in [FaultAt::Before, FaultAt::After] {
-        let directory = MemoryDirectory::new();
+        let directory = MemoryDirectory::default();
         let mut log = directory.append("log").await.expect("made");
         log.append(b"abc".to_vec()).await.expect("fine");
         directory.fail_nth(1, at, libc::ENOSPC);

@@ -39,7 +39,7 @@ fn door(env: &Env, with_desk: bool) -> Door {
 fn door_of(endpoint: &Endpoint, env: &Env, with_desk: bool) -> Door {
     let ca = Ca::new(CLUSTER).expect("a CA");
     let (desk, node) = (Arc::new(Desk::default()), Arc::new(Recorder::default()));
-    let mut services = Services::new().with_node(Arc::<Recorder>::clone(&node) as Arc<dyn NodeApi>);
+    let mut services = Services::default().with_node(Arc::<Recorder>::clone(&node) as Arc<dyn NodeApi>);
     if with_desk {
         services = services.with_join(Arc::<Desk>::clone(&desk) as Arc<dyn JoinService>);
     }

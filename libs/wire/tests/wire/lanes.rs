@@ -33,7 +33,7 @@ fn each_worker_has_its_own_connection_and_control_traffic_needs_no_worker() {
         let env = workers::start(2).expect("workers");
         let listener = Listener::tcp(([127, 0, 0, 1], 0).into()).await.expect("a port");
         let address = listener.tcp_address().expect("TCP");
-        let services = Services::new().with(ServiceId::PROBE, Arc::new(Locate(env.clone())));
+        let services = Services::default().with(ServiceId::PROBE, Arc::new(Locate(env.clone())));
         let server = Server::new(&endpoint(&env, SERVER), services);
         let serving = server.clone();
         env.spawn("server", async move { serving.serve(listener).await });

@@ -17,7 +17,7 @@ fn piped(env: &Env, client: &Endpoint) -> (Arc<Recorder>, Arc<Pipes>, RemoteNode
     let api: Arc<dyn NodeApi> = Arc::<Recorder>::clone(&node);
     let server = Server::new(
         &endpoint(env, SERVER).with_limits(Limits { silence_for: 4 * SHORT, ..patient() }),
-        Services::new().with_node(api),
+        Services::default().with_node(api),
     );
     let pipes = Arc::new(Pipes::default());
     let peer = Peer::new(client, SERVER, &pipes.connector(env, &server));
@@ -232,7 +232,7 @@ fn a_restarted_server_is_found_by_the_next_call() {
         assert_eq!(far.remote.confirm(member()).await, Ok(()));
         far.server.stop(PATIENCE).await;
         let api: Arc<dyn NodeApi> = Arc::<Recorder>::clone(&far.node);
-        *lock(&far.direct.server) = Server::new(&endpoint(&env, SERVER), Services::new().with_node(api));
+        *lock(&far.direct.server) = Server::new(&endpoint(&env, SERVER), Services::default().with_node(api));
         assert_eq!(far.remote.confirm(member()).await, Ok(()));
     });
 }

@@ -27,7 +27,7 @@ fn a_real_node_keeps_its_promises_over_tcp_and_tls() {
         let node = node(&env).await;
         let api: Arc<dyn NodeApi> = Arc::<Node>::clone(&node);
         let server =
-            Server::new(&endpoint(&env, SERVER).with_tls(tls(&env, &ca, SERVER)), Services::new().with_node(api));
+            Server::new(&endpoint(&env, SERVER).with_tls(tls(&env, &ca, SERVER)), Services::default().with_node(api));
         let listener = Listener::tcp("127.0.0.1:0".parse().expect("an address")).await.expect("a port");
         let address = listener.tcp_address().expect("TCP");
         let serving = server.clone();

@@ -47,7 +47,7 @@ fn services_get_requests_and_messages_in_order_and_their_failures_are_told_apart
     run(|env| async move {
         let mirror = Arc::new(Mirror::default());
         let service: Arc<dyn Service> = Arc::<Mirror>::clone(&mirror);
-        let server = Server::new(&endpoint(&env, SERVER), Services::new().with(ServiceId::META, service));
+        let server = Server::new(&endpoint(&env, SERVER), Services::default().with(ServiceId::META, service));
         let direct = Direct::new(&server);
         let peer = Peer::new(&endpoint(&env, CLIENT), SERVER, &direct.connector());
         let ask = |operation, body: &[u8]| peer.request(Class::Control, ServiceId::META, operation, body, PATIENCE);
@@ -78,7 +78,7 @@ fn one_way_messages_into_a_silent_connection_are_noticed_and_bounded() {
     run(|env| async move {
         let mirror = Arc::new(Mirror::default());
         let service: Arc<dyn Service> = Arc::<Mirror>::clone(&mirror);
-        let server = Server::new(&endpoint(&env, SERVER), Services::new().with(ServiceId::META, service));
+        let server = Server::new(&endpoint(&env, SERVER), Services::default().with(ServiceId::META, service));
         let pipes = Arc::new(Pipes::default());
         let limits = Limits { silence_for: Duration::from_millis(400), queue_requests_max: 100, ..patient() };
         let peer = Peer::new(&endpoint(&env, CLIENT).with_limits(limits), SERVER, &pipes.connector(&env, &server));
@@ -135,7 +135,7 @@ fn a_request_that_is_not_answered_ends_with_its_deadline() {
         fn message(&self, _: &PeerInfo, _: u16, _: &[u8]) {}
     }
     run(|env| async move {
-        let services = Services::new().with(ServiceId::MEMBERSHIP, Arc::new(Deaf));
+        let services = Services::default().with(ServiceId::MEMBERSHIP, Arc::new(Deaf));
         let direct = Direct::new(&Server::new(&endpoint(&env, SERVER), services));
         let peer: Arc<Peer> = Peer::new(&endpoint(&env, CLIENT), SERVER, &direct.connector());
         let short = Duration::from_millis(30);

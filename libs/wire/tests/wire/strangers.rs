@@ -58,7 +58,7 @@ fn a_removed_node_is_refused() {
     run(|env| async move {
         let node = Arc::new(Recorder::default());
         let api: Arc<dyn NodeApi> = Arc::<Recorder>::clone(&node);
-        let services = Services::new().with_node(api).with_admission(Arc::new(|node| node == CLIENT));
+        let services = Services::default().with_node(api).with_admission(Arc::new(|node| node == CLIENT));
         let server = Server::new(&endpoint(&env, SERVER), services);
         let direct = Direct::new(&server);
         let peer = Peer::new(&endpoint(&env, CLIENT), SERVER, &direct.connector());
@@ -75,7 +75,7 @@ fn a_node_that_is_removed_during_its_handshake_is_served_nothing() {
         let admission = move |node| node != CLIENT || asked.fetch_add(1, Ordering::Relaxed) == 0;
         let node = Arc::new(Recorder::default());
         let api: Arc<dyn NodeApi> = Arc::<Recorder>::clone(&node);
-        let services = Services::new().with_node(api).with_admission(Arc::new(admission));
+        let services = Services::default().with_node(api).with_admission(Arc::new(admission));
         let server = Server::new(&endpoint(&env, SERVER), services);
         let direct = Direct::new(&server);
         let remote = RemoteNode::new(Peer::new(&endpoint(&env, CLIENT), SERVER, &direct.connector()));
@@ -348,7 +348,7 @@ fn a_request_behind_the_goodbye_is_refused_and_what_was_begun_is_answered() {
 #[test]
 fn a_server_without_a_node_says_that_it_does_not_answer() {
     run(|env| async move {
-        let server = Server::new(&endpoint(&env, SERVER), Services::new());
+        let server = Server::new(&endpoint(&env, SERVER), Services::default());
         let direct = Direct::new(&server);
         let remote = RemoteNode::new(Peer::new(&endpoint(&env, CLIENT), SERVER, &direct.connector()));
         assert_eq!(remote.confirm(member()).await, Err(NodeError::Unavailable));

@@ -98,7 +98,7 @@ pub fn pair(env: &Env) -> Pair {
 pub fn pair_of(client: &Endpoint, server: &Endpoint) -> Pair {
     let node = Arc::new(Recorder::default());
     let api: Arc<dyn NodeApi> = Arc::<Recorder>::clone(&node);
-    let server = Server::new(server, Services::new().with_node(api));
+    let server = Server::new(server, Services::default().with_node(api));
     let direct = Direct::new(&server);
     let peer = Peer::new(client, SERVER, &direct.connector());
     let remote = RemoteNode::new(Arc::clone(&peer));

@@ -19,7 +19,7 @@ fn triangle(env: &Env, offer: fn(Arc<dyn Connect>) -> Services) -> (Pair, Relay)
 }
 
 fn tunnels(target: Arc<dyn Connect>) -> Services {
-    Services::new().with_tunnels(move |_| Arc::clone(&target))
+    Services::default().with_tunnels(move |_| Arc::clone(&target))
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn only_members_get_a_tunnel() {
 #[test]
 fn a_node_without_tunnels_is_not_mistaken_for_the_target() {
     run(|env| async move {
-        let (pair, relay) = triangle(&env, |_| Services::new().with_node(Arc::new(Recorder::default())));
+        let (pair, relay) = triangle(&env, |_| Services::default().with_node(Arc::new(Recorder::default())));
         pair.peer.set_relay(Some(relay));
         assert!(pair.remote.devices().await.is_err());
         pair.peer.trouble().await;

@@ -75,7 +75,7 @@ fn run(bytes: &[u8]) -> Outcome {
     block_on(async {
         let scheme = Scheme::replica(2).expect("two copies are a scheme");
         let store = MemoryStore::new(MemoryConfig { scheme, devices: 2, ..MemoryConfig::default() });
-        let registers = MemoryRegisters::new();
+        let registers = MemoryRegisters::default();
         registers.create(VOLUME, SIZE);
         let set = SetId { generation: Generation(1), number: 1 };
         let manifest = if bytes.starts_with(FOOTER) { vec![seal_segment(&store, bytes).await] } else { Vec::new() };

@@ -69,7 +69,7 @@ fn run(bytes: &[u8]) -> Outcome {
         let (env, pool) = (OsRuntime::current(), BufPool::new(0, 4 << 20));
         let limits = Limits { requests_max: 4, bytes_max: 100_000, ..Limits::default() };
         let endpoint = Endpoint::new(&env, pool.clone(), CLUSTER, SERVER).with_limits(limits);
-        let services = Services::new().with_node(node(&env, &pool).await).with(ServiceId::META, Arc::new(Echo));
+        let services = Services::default().with_node(node(&env, &pool).await).with(ServiceId::META, Arc::new(Echo));
         let server = Server::new(&endpoint, services);
         let (ours, theirs) = pair(&mut cuts);
         server.accept(theirs);

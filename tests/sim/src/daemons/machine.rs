@@ -151,8 +151,8 @@ impl Machine {
             has_disk: true,
             replaced_disks: 0,
             has_system_disk: true,
-            files: MemoryDirectory::new(),
-            progress: MemoryDirectory::new(),
+            files: MemoryDirectory::default(),
+            progress: MemoryDirectory::default(),
             peers: BTreeMap::new(),
             memories: BTreeMap::new(),
             daemon: None,
@@ -270,7 +270,7 @@ impl Machine {
 
     /// An empty directory takes the place of its replica.
     pub(super) fn new_replica_directory(&self) -> MemoryDirectory {
-        self.state().files = MemoryDirectory::new();
+        self.state().files = MemoryDirectory::default();
         self.files()
     }
 
@@ -371,7 +371,7 @@ impl Machine {
         let bucket = Arc::clone(&self.bucket);
         let parts = Parts {
             lock: None,
-            logs: Arc::new(MemoryDirectory::new()),
+            logs: Arc::new(MemoryDirectory::default()),
             dir,
             settings: self.settings(),
             settings_file: None,
@@ -467,7 +467,7 @@ impl Machine {
     /// Its identity, its replica and its shard index are lost. Its daemon does not run.
     pub(super) fn lose_system_disk(&self) {
         self.new_replica_directory();
-        self.state().progress = MemoryDirectory::new();
+        self.state().progress = MemoryDirectory::default();
         self.storage.lose_index();
         self.state().has_system_disk = false;
     }

@@ -88,7 +88,7 @@ fn tell(model: &mut Model, told: &Told) -> (Option<Ticket>, u64) {
 impl Story {
     /// Of a volume that is all zeroes.
     pub fn new(volume: VolumeId, bytes: u64) -> Self {
-        let registers = MemoryRegisters::new();
+        let registers = MemoryRegisters::default();
         registers.create(volume, bytes);
         Self { events: Arc::default(), model: Arc::new(Mutex::new(Model::new(bytes, false))), registers }
     }
@@ -134,7 +134,7 @@ impl Story {
 
     /// The register at a moment. (What the metadata has answered is durable: its files are the simulator's matter.)
     pub fn registers(&self, until: usize, volume: VolumeId, bytes: u64) -> MemoryRegisters {
-        let registers = MemoryRegisters::new();
+        let registers = MemoryRegisters::default();
         registers.create(volume, bytes);
         for event in &lock(&self.events).all[..until] {
             if let Event::Registered(volume, generation, version, token, change) = event {

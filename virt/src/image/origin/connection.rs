@@ -1,9 +1,9 @@
 //! One NBD connection that many readers share. Servers such as `qemu-nbd` accept only one.
 
-use crate::error::{Error, error};
 use crate::image::copy::Disk;
 use crate::image::reason;
 use crate::image::source::ZERO;
+use crate::{Error, error};
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
 use std::ops::Range;

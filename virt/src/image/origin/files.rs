@@ -1,7 +1,6 @@
 //! Opens an image in place, and notices when one of its files changes.
 
 use super::connection::Connection;
-use crate::error::{Error, error};
 use crate::image::compression::Compression;
 use crate::image::format::{Format, HEAD_BYTES};
 use crate::image::import::{ImportOptions, Observer};
@@ -9,6 +8,7 @@ use crate::image::input::{self, Content};
 use crate::image::part::Part;
 use crate::image::qemu::{self, Served};
 use crate::image::{container, of_file, source};
+use crate::{Error, error};
 use clap::ValueEnum;
 use rustix::io::Errno;
 use std::fs::File;

@@ -77,7 +77,7 @@ async fn host() -> (Arc<Time>, Member) {
     ] {
         state.apply(&command).unwrap();
     }
-    let (env, files, time) = (OsRuntime::current(), Arc::new(MemoryDirectory::new()), Arc::<Time>::default());
+    let (env, files, time) = (OsRuntime::current(), Arc::new(MemoryDirectory::default()), Arc::<Time>::default());
     let group = RaftGroup::create(&env, files, Arc::new(Alone), GroupOptions::default(), node, state).await.unwrap();
     let (env, consensus) = (Env::new(Arc::<Time>::clone(&time)), Arc::new(group.clone()));
     let host = Member { env, group, consensus, peers: Arc::new(Alone) };

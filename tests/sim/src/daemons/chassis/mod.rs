@@ -53,7 +53,7 @@ impl Chassis {
     pub(super) async fn open_disks(&self, storage: &Storage, node: &Arc<Node>) -> (Disks, OpenDisks) {
         let process = Arc::new(Process { chassis: self.clone(), storage: storage.clone() });
         let paths = lock(&self.paths).clone();
-        Disks::open_on(process, storage, node, &self.name, &self.dir, paths).await
+        Disks::open(process, storage, node, &self.name, &self.dir, paths).await
     }
 
     /// Releases the locks of the daemon.

@@ -1,3 +1,5 @@
+#![allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
+
 use super::*;
 use lsm_block::index::PageCache;
 use lsm_block::memory_store::{MemoryConfig, MemoryRegisters, MemoryStore};
@@ -8,7 +10,7 @@ use xsan_types::VolumeId;
 
 #[tokio::test]
 async fn a_write_whose_client_has_left_does_not_wait_for_a_recount() {
-    let (env, id, registers) = (OsRuntime::current(), VolumeId(1), Arc::new(MemoryRegisters::new()));
+    let (env, id, registers) = (OsRuntime::current(), VolumeId(1), Arc::new(MemoryRegisters::default()));
     registers.create(id, 1 << 20);
     let config = VolumeConfig {
         id,
