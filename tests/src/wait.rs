@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// Bounds of the pause between two checks of a condition. Most checks run `xsan`, at 20 ms of CPU time each, so the pause grows
 /// with the time already waited.
-const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(700);
 
 /// How long anything may take. It only ends a test that has failed, so it suits the slowest machine. The simulator tests how long things

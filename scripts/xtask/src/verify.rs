@@ -162,8 +162,9 @@ pub fn fix() -> Result<(), String> {
     Ok(())
 }
 
-/// Tests at the same time, for each core: one computes at low priority, and most of the others wait for clusters.
-const TESTS_PER_CORE: usize = 6;
+/// Tests at the same time, for each core: one computes at low priority, and most of the others wait for clusters. More
+/// would take longer, because a waiting test uses CPU time for its heartbeats and its polls.
+const TESTS_PER_CORE: usize = 4;
 
 fn tests(root: &Path) -> Outcome {
     if installed(root, "nextest") {

@@ -134,7 +134,7 @@ impl Planner {
         world.stop_node(gone, false);
         let (positions, shards) = (world.positions_of(gone), gone.storage.shards());
         // By a copy of the dice: seeds that were found before mean what they meant.
-        let has_returned = match self.dice.clone().chance(500) {
+        let has_returned = match self.dice.clone().chance(500) || world.canary == crate::Canary::NeverTurnsBack {
             true => self.return_to_stuck_rebuild(gone).await,
             false => self.return_after_rebuild(gone).await,
         };

@@ -171,8 +171,9 @@ impl Canary {
     #[must_use]
     pub fn matters_in(self, shape: &Shape) -> bool {
         match self {
-            Self::RebuiltLies | Self::PositionsForgotten | Self::NeverTurnsBack => shape.rebuild_after.is_some(),
+            Self::RebuiltLies | Self::PositionsForgotten => shape.rebuild_after.is_some(),
             // Guests soon overwrite what the rebuild of their own volumes waits for.
+            Self::NeverTurnsBack => shape.rebuild_after.is_some() && !shape.idle.is_empty(),
             Self::NeverDiverts => shape.rebuild_after.is_some() && shape.can_spare_two() && !shape.idle.is_empty(),
             Self::FlushLies | Self::CacheIsIgnored => shape.write_through == 0,
             Self::DamagedIsAbsent => shape.scrub_every.is_some(),

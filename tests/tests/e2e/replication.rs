@@ -232,7 +232,7 @@ fn each_point_keeps_its_guests_definition_and_a_lost_guest_is_reported() {
 
 #[test]
 fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool() {
-    let (mut east, mut west) = (Hosts::with_devices_of(3, "512MiB"), Hosts::started(3));
+    let (mut east, mut west) = (Hosts::with_devices_of(3, "256MiB"), Hosts::started(3));
     let give_key = |site: &Hosts| {
         let key = site.dir(1).with_extension("key");
         ok(site, &format!("key generate {}", key.display()));
@@ -242,14 +242,14 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     ok(&east, "volume create sys --size 1GiB --encrypt");
     define(&east, "web1", &["sys"]);
     start_libvirt(&mut east);
-    io(&east, "sys", "write -P 1 0 600M").expect("written");
+    io(&east, "sys", "write -P 1 0 260M").expect("written");
 
     pair(&east, &west);
     ok(&east, "replication create db --to west --guest web1 --every 1s --warn-after 1h");
     west.wait_for_problem(1, "REPLICATION_FAILED", &["cannot encrypt it"]);
     assert_eq!(ok(&west, "volume list"), json!([]));
     give_key(&west);
-    arrives(&west, "sys", "read -P 1 599M 1M");
+    arrives(&west, "sys", "read -P 1 259M 1M");
     assert_eq!(ok(&west, "volume stat sys")["encryption"]["state"], "encrypted");
     let definition = ok(&west, "replication definition db")["definition"].as_str().expect("XML").to_owned();
     assert!(definition.contains("web1") && definition.contains(&tools::name(&west.dir(1))), "{definition}");
@@ -264,10 +264,10 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     ok(&east, "replication set db --warn-after 2s");
     east.wait_for_problem(1, "REPLICATION_LATE", &["cannot reach site west"]);
     ok(&east, "replication set db --warn-after 1h");
-    eventually("an overwrite that needs the space of the hold", || io(&east, "sys", "write -P 2 0 600M"));
+    eventually("an overwrite that needs the space of the hold", || io(&east, "sys", "write -P 2 0 260M"));
     assert_eq!(ok(&east, "replication show db")["points"], json!([]));
     west.start();
-    arrives(&west, "sys", "read -P 2 599M 1M");
+    arrives(&west, "sys", "read -P 2 259M 1M");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

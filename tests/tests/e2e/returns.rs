@@ -226,7 +226,11 @@ async fn a_disk_that_was_given_up_is_told_of_as_such() {
         });
     };
     health_says("when the disk is back");
-    hosts.ok(4, &["device", "remove", device.as_str().expect("an id"), "--yes", "--no-wait"]);
+    // If the node's report is late, the command does not see that the disk is missing, and only drains it.
+    eventually("the disk is marked lost", || {
+        hosts.ok(4, &["device", "remove", device.as_str().expect("an id"), "--yes", "--no-wait"]);
+        Some(n4(&hosts)).filter(|node| node["devices"][0]["given_up"] == true).ok_or_else(|| "it is not".to_owned())
+    });
     health_says("cannot be added again");
     let refused = hosts.run(4, &["device", "add", &aside.to_string_lossy()]);
     assert!(refused.code != 0 && refused.stderr.contains("was marked lost"), "{refused:?}");

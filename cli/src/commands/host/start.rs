@@ -201,9 +201,11 @@ pub(in crate::commands) async fn wait_until(
     let client = node_dir::client(dir);
     let reported = async {
         loop {
+            let asked = env.now();
             match client.status().await {
                 Ok(status) if wanted(&status) => return,
-                _ => env.sleep(Duration::from_millis(50)).await,
+                // A status involves every node. On a busy machine, frequent requests would keep them from starting.
+                _ => env.sleep(Duration::from_millis(50) + 2 * env.now().since(asked)).await,
             }
         }
     };
