@@ -123,7 +123,7 @@ impl Canary {
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
         (Self::PositionsForgotten, 0xc),
-        (Self::NeverTurnsBack, 0x3ef),
+        (Self::NeverTurnsBack, 1),
         (Self::NeverDiverts, 1),
         (Self::DamagedIsAbsent, 0x5),
         (Self::WritesNeverAge, 1),
