@@ -38,8 +38,8 @@ pub fn parse_option(option: &Definition, text: &str) -> Result<Value, String> {
     let number = match option.kind {
         Kind::Flag | Kind::Choice(_) | Kind::Pool => return Ok(text.into()),
         // As in `xsan option set`, both words turn it off.
-        Kind::Seconds { .. } if is("none") || is("never") => Ok(0),
-        Kind::Seconds { .. } => values::seconds(text).map(u64::from),
+        Kind::Seconds { .. } if is("none") => Ok(0),
+        Kind::Seconds { .. } => Ok(values::seconds_or_never(text)?.into()),
         _ if is("none") => return Ok(Value::Null),
         Kind::Bytes => values::size(text),
         Kind::Rate { .. } => values::rate(text),

@@ -85,7 +85,7 @@ async fn create_requested(cluster: &dyn Cluster, request: CreatePool) -> Result<
     changes.retain(|_, value| value.is_some());
     let name: Name = name.unwrap_or_else(|| default_name(&cluster.view(), scheme, failure_domain, &classes)).parse()?;
     if cluster.view().pool_named(name.as_str()).is_some() {
-        let next_step = "use the existing pool, or choose another name: `xsan pool create NAME`";
+        let next_step = "use the existing pool, or choose another name";
         return Err(refused(ErrorKind::Exists, format!("pool {:?} already exists", name.as_str()), next_step));
     }
     options::check_supported(cluster, &changes).await?;

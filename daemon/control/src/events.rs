@@ -2,6 +2,7 @@
 
 use crate::health::suspects;
 use raft_meta::detector::Reason;
+use raft_meta::options::Target;
 use raft_meta::{Job, MetaState, NodeState, Volume};
 use std::collections::{BTreeSet, VecDeque};
 use xsan_api::text::exact_duration;
@@ -137,8 +138,16 @@ fn jobs(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     }
 }
 
-/// The settings of a pool, as its events describe them.
-fn pool_settings(view: &MetaState, pool: PoolId) -> [String; 6] {
+/// The options of an object that have changed, each with its new value.
+fn changed_options(before: &MetaState, now: &MetaState, target: Target) -> impl Iterator<Item = String> {
+    target.scope().options().filter_map(move |option| {
+        let value = change(before, now, |view| view.option(target.clone(), option.tag))?;
+        Some(format!("{} set to {}", option.name, option.format(value, now)))
+    })
+}
+
+/// The settings of a pool that are no options, as its events describe them.
+fn pool_settings(view: &MetaState, pool: PoolId) -> [String; 2] {
     let classes = view.classes_of(pool);
     let data = classes.data.as_ref().map_or("any", |class| class.as_str());
     let journal = classes.journal.as_ref().map_or("none", |class| class.as_str());
@@ -147,15 +156,7 @@ fn pool_settings(view: &MetaState, pool: PoolId) -> [String; 6] {
         Some(tier) if tier.cold_after_seconds == 0 => format!("is being recalled from {}", tier.place),
         Some(tier) => format!("moves to {} after {}", tier.place, exact_duration(tier.cold_after_seconds.into())),
     };
-    let delay = view.rebuild_after(pool).map(|time| format!("after {}", exact_duration(time.as_secs())));
-    [
-        format!("class set to {data}, journal class to {journal}"),
-        format!("on-full set to {}", view.on_full(pool)),
-        format!("unprotected-writes set to {}", view.unprotected_writes(pool)),
-        format!("rebuild-priority set to {}", crate::status::priority(view, pool)),
-        format!("cold data {cold}"),
-        format!("offline devices are rebuilt {}", delay.as_deref().unwrap_or("only on request")),
-    ]
+    [format!("class set to {data}, journal class to {journal}"), format!("cold data {cold}")]
 }
 
 fn pools(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
@@ -165,7 +166,8 @@ fn pools(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     for pool in now.pools.values().filter(|pool| before.pools.contains_key(&pool.id)) {
         let settings = pool_settings(before, pool.id).into_iter().zip(pool_settings(now, pool.id));
         // The class of an index pool is a setting of its data pool.
-        for (_, setting) in settings.skip(now.data_pool(pool.id).is_some().into()).filter(|(old, new)| old != new) {
+        let changed = settings.skip(now.data_pool(pool.id).is_some().into()).filter(|(old, new)| old != new);
+        for setting in changed.map(|(_, new)| new).chain(changed_options(before, now, Target::Pool(pool.id))) {
             reported.push(("pool_set", pool.name.to_string(), format!("pool {}: {setting}", pool.name)));
         }
     }
@@ -205,8 +207,8 @@ fn volume(before: &MetaState, now: &MetaState, volume: &Volume, mut add: impl Fn
     if old.register().size != volume.register().size {
         add("volume_resized", format!("volume {name} was resized to {}", format_bytes(volume.register().size)));
     }
-    if let Some(quota) = change(before, now, |view| view.quota(id)) {
-        add("volume_set", format!("volume {name}: quota set to {}", quota.map_or("none".into(), format_bytes)));
+    for setting in changed_options(before, now, Target::Volume(id)) {
+        add("volume_set", format!("volume {name}: {setting}"));
     }
     if old.pool != volume.pool {
         let pool = now.pools.get(&volume.pool).map_or("", |pool| pool.name.as_str());

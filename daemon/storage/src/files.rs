@@ -37,12 +37,9 @@ pub async fn lock_directory(env: &Env, dir: &Path) -> Result<std::fs::File, Clus
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 if env.now() >= until {
                     let message = format!("another process is already running the cluster in {}", dir.display());
-                    let next_step = format!(
-                        "a daemon that is stopping can need some seconds, so try again; otherwise stop the other process, \
-                         or connect to it: `{}`. If it was killed and `ps` shows it as <defunct>, it is waiting \
-                         for a disk that hangs: remove that disk, or reboot the host",
-                        xsan_api::command!("--admin {} status", dir.join("admin.sock").display())
-                    );
+                    let next_step = "a daemon that is stopping can need some seconds, so try again; otherwise use the \
+                        running cluster, or stop the other process. If it was killed and `ps` shows it as <defunct>, it is \
+                        waiting for a disk that hangs: remove that disk, or reboot the host";
                     return Err(refused(ErrorKind::Unavailable, message, next_step));
                 }
                 env.sleep(LOCK_AGAIN).await;

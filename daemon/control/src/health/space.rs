@@ -152,8 +152,9 @@ pub(super) fn rebuild_space(view: &MetaState, pool: &PoolStatus) -> Option<Probl
     }
     let severity = if pool.rebuild_reserve { Severity::Warning } else { Severity::Info };
     let no_spare = format!("there is no spare {domain}");
-    let add_domain =
-        format!("bring offline hosts back, or add a {domain}; the widest pool needs one more than it has shards");
+    let add_domain = format!(
+        "bring offline hosts back, or add a {domain}; the widest pool on these disks needs one more than it has shards"
+    );
     let (severity, message, advice) = match (room.rebuildable_loss(), room.rebuild_shortfall_bytes) {
         (Some(unit), Some(bytes @ 1..)) => {
             let excess = format!("it holds {} more than it could store then", format_bytes(bytes));

@@ -15,7 +15,6 @@ mod trash;
 mod volumes;
 
 pub use conditions::apply_problems;
-pub(crate) use moves::priority;
 pub use overview::overview;
 pub use trash::trash_condition;
 pub use volumes::doubts;

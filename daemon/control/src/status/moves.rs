@@ -38,7 +38,7 @@ struct Moves<'a> {
 }
 
 /// The value of a pool's option `rebuild-priority`.
-pub(crate) fn priority(view: &MetaState, pool: PoolId) -> String {
+pub(super) fn priority(view: &MetaState, pool: PoolId) -> String {
     REBUILD_PRIORITY.definition().format(view.option(Target::Pool(pool), REBUILD_PRIORITY), view)
 }
 

@@ -197,7 +197,7 @@ pub(super) fn pool_statuses(
             encrypt: view.flag(raft_meta::options::Target::Pool(pool.id), raft_meta::options::POOL_ENCRYPT),
             policy: view.policies.of_pools.get(&pool.id).map(ToString::to_string),
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
-            rebuild_priority: Some(super::priority(view, pool.id)),
+            rebuild_priority: Some(super::moves::priority(view, pool.id)),
             rebuild_reserve: reserve::is_enabled(view, pool.id),
             room: PoolUsage {
                 space_reservation_bytes: Some(reservations.bytes(pool.id)),

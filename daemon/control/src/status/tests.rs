@@ -175,6 +175,22 @@ fn a_full_pool_is_not_healthy_although_no_write_is_failing() {
 }
 
 #[test]
+fn a_change_of_any_option_of_a_volume_or_a_pool_is_an_event() {
+    let cluster = Cluster::new(3, "2+1");
+    let (volume, pool) = (cluster.volume, cluster.state.volume(cluster.volume).expect("a volume").pool);
+    for (target, tag, value, text) in [
+        (Target::Volume(volume), QUOTA, 1 << 20, "quota set to 1 MiB"),
+        (Target::Volume(volume), raft_meta::options::SPACE_RESERVATION, 50, "space-reservation set to 50%"),
+        (Target::Pool(pool), raft_meta::options::BOOT_WAIT, 420, "boot-wait set to 7m"),
+    ] {
+        let mut now = cluster.state.clone();
+        now.apply(&Command::SetOptions { target, changes: [(tag, Some(value))].into() }).expect("set");
+        let events = crate::events::differences(&cluster.state, &now);
+        assert!(matches!(&events[..], [(_, _, message)] if message.ends_with(text)), "{events:?}");
+    }
+}
+
+#[test]
 fn a_quota_is_an_error_once_it_rejects_writes() {
     let mut cluster = Cluster::new(3, "2+1");
     set_option(&mut cluster, QUOTA, 1 << 20);
