@@ -38,8 +38,12 @@ pub fn put(text: &str) {
     write(format!("{text}\n").as_bytes());
 }
 
-/// Set once the reader of the result has gone away, as in `xsan status | head`.
-pub static IS_UNREAD: AtomicBool = AtomicBool::new(false);
+static IS_UNREAD: AtomicBool = AtomicBool::new(false);
+
+/// Whether the reader of the result has gone away, as in `xsan status | head`. A command that only watches then ends.
+pub fn is_unread() -> bool {
+    IS_UNREAD.load(Ordering::Relaxed)
+}
 
 /// Writes a command's result. Without a reader the command continues, so that its exit code stays true.
 pub fn write(bytes: &[u8]) {

@@ -58,7 +58,7 @@ pub async fn job(client: &Client, command: JobCommand, output: Output) -> Result
             let jobs = client.status().await?.jobs;
             let have_finished = jobs.is_empty() && !stale::is_pending();
             print(&jobs, output);
-            if have_finished {
+            if have_finished || output::is_unread() {
                 return Ok(());
             }
             os::OsRuntime::current().sleep(POLL_EVERY).await;

@@ -2,7 +2,6 @@
 
 use super::audit::EventFilter;
 use super::{Failure, Output, output, stale};
-use std::sync::atomic::Ordering;
 use xsan_api::client::Client;
 use xsan_api::{Event, EventsQuery, WhatIf};
 
@@ -45,7 +44,7 @@ pub async fn events(client: &Client, follow: bool, filter: EventFilter, output: 
         let events = client.recent_events().query(&EventsQuery { after, wait }).await?;
         events.iter().for_each(print);
         stale::warn();
-        if !follow || output::IS_UNREAD.load(Ordering::Relaxed) {
+        if !follow || output::is_unread() {
             return Ok(());
         }
         after = events.last().map_or(after, |event| event.number);
