@@ -292,7 +292,8 @@ fn an_admin_secures_backs_up_and_restores_a_volume_and_replaces_another_hosts_di
     submit(browser, "replace-disk", &[("path", &disk)], &format!("{disk} --node n2"));
     // A late probe ends the connection that carries the request, which may have taken effect.
     if browser.text("main").contains("does not respond") {
-        hosts.run(2, &["device", "add", &disk]);
+        let added = hosts.run(2, &["device", "add", &disk]);
+        assert!(added.code == 0 || added.stderr.contains("already device"), "{added:?}");
         hosts.ok(2, &["device", "remove", &old, "--yes"]);
     }
     eventually("only the new disk is left", || match &hosts.status(1)["nodes"][1]["devices"] {
