@@ -251,8 +251,6 @@ async fn a_disk_that_was_replaced_with_consent_gives_its_data_back_when_it_turns
     assert_eq!(joined.code, 0, "{joined:?}");
     hosts.restart(3);
     hosts.wait_for_state(1, 3, "up");
-    // The lost disk, which the node still lists, must not be an obstacle.
-    hosts.ok(1, &["node", "drain", "n3", "--cancel"]);
 
     hosts.kill(3);
     rename(&new, &shelf(&hosts, "aside.img"));

@@ -231,6 +231,8 @@ async fn a_disk_that_was_given_up_is_told_of_as_such() {
         hosts.ok(4, &["device", "remove", device.as_str().expect("an id"), "--yes", "--no-wait"]);
         Some(n4(&hosts)).filter(|node| node["devices"][0]["given_up"] == true).ok_or_else(|| "it is not".to_owned())
     });
+    // A lost disk stays lost, and is no obstacle.
+    hosts.ok(4, &["node", "drain", "n4", "--cancel"]);
     health_says("cannot be added again");
     let refused = hosts.run(4, &["device", "add", &aside.to_string_lossy()]);
     assert!(refused.code != 0 && refused.stderr.contains("was marked lost"), "{refused:?}");
