@@ -115,7 +115,7 @@ impl Allocator {
         chosen
     }
 
-    /// What was marked out automatically can be taken again.
+    /// What was set aside can be taken again.
     pub fn end_discard(&mut self, extents: &[Extent]) {
         self.discarding_bytes -= sum(extents);
         extents.iter().for_each(|extent| self.free.insert(*extent));

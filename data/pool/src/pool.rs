@@ -28,7 +28,7 @@ const BUDGET_UNIT: u64 = 64 << 10;
 /// Repairs in place that may wait or run at once; more are left to the next read that meets the damage.
 const REPAIRS_MAX: usize = 32;
 
-/// Segments over devices; see the crate's documentation. A volume uses it through a [`VolumeStore`](crate::HomeStore).
+/// Segments over devices; see the crate's documentation. A volume uses it through a [`VolumeStore`](crate::VolumeStore).
 pub struct Pool {
     pub(crate) env: Env,
     pub(crate) config: PoolConfig,

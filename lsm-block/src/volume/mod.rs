@@ -538,7 +538,7 @@ impl Volume {
     }
 
     /// Completes when all of the volume is in its target pool, and no read needs another one.
-    /// `change`: of the [`TargetPool`](crate::store::Home) that is meant. Answers `false` if the volume stops before.
+    /// `change`: of the [`TargetPool`](crate::store::TargetPool) that is meant. Answers `false` if the volume stops before.
     pub fn settled(&self, change: u64) -> BoxFuture<'static, bool> {
         self.wait_for(&self.shared.jobs.settled, move |settled| *settled == Some(change))
     }
