@@ -89,7 +89,8 @@ pub(crate) fn check_online(view: &MetaState, node: NodeId) -> Result<(), ApiErro
 fn no_response(view: &MetaState, node: NodeId) -> ApiError {
     let name = node_name(view, node);
     let message = format!("node {name} does not respond or runs an older release, and only it can open its disks");
-    ApiError::new(ErrorKind::Unavailable, message, "the request may have taken effect: check `xsan device list`")
+    let next_step = "check `xsan device list`, because a change may have taken effect; try again when the node is up";
+    ApiError::new(ErrorKind::Unavailable, message, next_step)
 }
 
 async fn scan(admin: Admin, Path(name): Path<String>) -> Answer<Vec<HostDisk>> {

@@ -295,6 +295,8 @@ fn an_admin_secures_backs_up_and_restores_a_volume_and_replaces_another_hosts_di
         let added = hosts.run(2, &["device", "add", &disk]);
         assert!(added.code == 0 || added.stderr.contains("already device"), "{added:?}");
         hosts.ok(2, &["device", "remove", &old, "--yes"]);
+    } else {
+        assert!(browser.text("#notice[role=status]").contains(&disk), "{}", browser.text("main"));
     }
     eventually("only the new disk is left", || match &hosts.status(1)["nodes"][1]["devices"] {
         devices if devices[0]["path"] == disk && devices[1].is_null() => Ok(()),
