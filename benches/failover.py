@@ -183,7 +183,7 @@ class Bench:
         for source, target in directions:
             self.hosts.cut(source, target)
         time.sleep(seconds)
-        self.hosts.mend()
+        self.hosts.repair()
 
     def cut(self) -> Samples:
         return self.each_link(lambda one, other: self.break_link([(one, other), (other, one)], self.options.seconds))

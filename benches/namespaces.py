@@ -142,7 +142,7 @@ class Hosts:
         self.ip(source, f"neigh replace {address(target)} lladdr {NOBODY} dev eth0 nud permanent")
         self.cuts.add((source, target))
 
-    def mend(self) -> None:
+    def repair(self) -> None:
         while self.cuts:
             source, target = self.cuts.pop()
             self.ip(source, f"neigh del {address(target)} dev eth0")

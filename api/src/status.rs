@@ -238,7 +238,7 @@ pub struct PoolStatus {
     pub rebuild_reserve: bool,
     /// Its space usage.
     #[serde(flatten)]
-    pub room: PoolUsage,
+    pub space: PoolUsage,
 }
 
 /// The space usage of a pool, as if no other pool shared its devices. Except for raw space, the figures exclude redundancy. `None`
@@ -302,7 +302,7 @@ const UNUSABLE_PERCENT: u64 = 20;
 
 /// A warning if a pool cannot use a large part of its devices. Each shard of a segment needs a failure domain of its own.
 pub fn unusable_capacity(pool: &PoolStatus) -> Option<String> {
-    let (raw, unusable) = (pool.room.raw_bytes?, pool.room.unusable_bytes?);
+    let (raw, unusable) = (pool.space.raw_bytes?, pool.space.unusable_bytes?);
     (unusable > raw / 100 * UNUSABLE_PERCENT).then(|| {
         let (name, width, domain) = (&pool.name, pool.scheme.width(), pool.failure_domain);
         let (raw, unusable) = (format_bytes(raw), format_bytes(unusable));

@@ -13,7 +13,7 @@ pub enum ExportError {
     /// EINVAL: the request breaks a rule (unaligned beyond what is allowed, outside the volume, unknown flag).
     #[error("invalid request")]
     Invalid,
-    /// ENOSPC: no room left in the pool, or a write beyond the end of the volume.
+    /// ENOSPC: no space left in the pool, or a write beyond the end of the volume.
     #[error("no space left")]
     NoSpace,
     /// EPERM: a write to a read-only export.
@@ -151,7 +151,7 @@ pub trait Export: Send + Sync + 'static {
     }
     /// When a request may be taken that reads or writes `bytes`; `None`: now. It is asked once for each. Until then what comes
     /// behind it on the same connection waits as well.
-    fn turn(&self, _bytes: u64) -> Option<BoxFuture<'static, ()>> {
+    fn throttle(&self, _bytes: u64) -> Option<BoxFuture<'static, ()>> {
         None
     }
     /// Precedes the first change of a connection. When it completes, this process serves the export.

@@ -73,7 +73,7 @@ impl Load {
             && self.stalled_bytes < STALLED_BYTES_MAX
     }
 
-    /// Whether the connection has room for a request of `bytes` beside `unsent` bytes of replies. A single request always fits.
+    /// Whether the connection has space for a request of `bytes` beside `unsent` bytes of replies. A single request always fits.
     pub(crate) fn admits_bytes(&self, unsent: u64, bytes: u64, limits: &Limits) -> bool {
         let used = self.bytes + self.parked_bytes + unsent;
         used == 0 || used + bytes <= limits.connection_bytes_max

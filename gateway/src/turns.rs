@@ -19,7 +19,7 @@ impl Turn {
     /// Ready when a request that moves `bytes` may be taken: once for each.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>, export: &dyn Export, bytes: u64) -> Poll<()> {
         if matches!(self, Self::Unasked) && bytes > 0 {
-            *self = export.turn(bytes).map_or(Self::Is, Self::Waits);
+            *self = export.throttle(bytes).map_or(Self::Is, Self::Waits);
         }
         if let Self::Waits(turn) = self {
             futures::ready!(turn.as_mut().poll(context));

@@ -258,7 +258,7 @@ impl Plan {
         }
     }
 
-    /// The `count` best domains that the group does not use: those with room by weighted score; when they do not
+    /// The `count` best domains that the group does not use: those with space by weighted score; when they do not
     /// suffice, those that are least beyond their share. Fewer only if there are no more.
     fn pick_domains(&self, pg: u32, count: usize, picked: &mut Vec<(f64, u32)>) {
         picked.clear();
@@ -278,7 +278,7 @@ impl Plan {
         if picked.len() == count {
             return;
         }
-        // Near the end of a fresh table few domains have room: go on with those that are nearest to their share.
+        // Near the end of a fresh table few domains have space: go on with those that are nearest to their share.
         let mut rest: Vec<(f64, u32)> = free()
             .filter(|(_, domain)| !domain.is_below_share())
             .map(|(at, domain)| (f64::from(domain.load) - domain.target, at))
@@ -288,7 +288,7 @@ impl Plan {
         picked.extend(rest.into_iter().take(missing));
     }
 
-    /// The device of a domain for a group: by weighted score among those with room, else the one least beyond its
+    /// The device of a domain for a group: by weighted score among those with space, else the one least beyond its
     /// share.
     fn pick_slot(&self, hash: u64, domain: u32) -> u32 {
         let score = |slot: &Slot| match slot.is_below_share() {
@@ -315,7 +315,7 @@ impl Plan {
         }
     }
 
-    /// Whether the receiver has room, the holder has its share at least, and no two positions would be in one domain.
+    /// Whether the receiver has space, the holder has its share at least, and no two positions would be in one domain.
     fn may_take_back(&self, receiver: u32, Position { group, index }: Position) -> bool {
         if !(self.settled..self.shape.pg_count).contains(&group) {
             return false;

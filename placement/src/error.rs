@@ -6,7 +6,7 @@ use xsan_types::{DeviceId, ErrorKind, NodeId};
 /// Why a topology, a shape or a table was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
-    /// Fewer failure domains with room than positions.
+    /// Fewer failure domains with space than positions.
     #[error("the pool needs {needed} {domain}s with devices, but can use only {found}")]
     TooFewDomains {
         /// The level at which domains are counted.

@@ -27,6 +27,6 @@ pub use check::{DeviceLoad, Report, check};
 pub use error::PlacementError;
 pub use holders::{HOLDERS_MAX, Holders};
 pub use plan::plan;
-pub use redirect::{divert, redirect, turn_back};
+pub use redirect::{divert, redirect, revert};
 pub use table::{FormerPositions, PgTable, Position, Shape};
 pub use topology::{Device, DeviceState, FailureDomain, Topology};

@@ -36,7 +36,7 @@ pub fn redirect(topology: &Topology, table: &PgTable, past: &[&PgTable], emptied
 }
 
 /// `table` with those positions of `returned` devices back that were theirs when the move began. The rest is as for [`redirect`].
-pub fn turn_back(
+pub fn revert(
     topology: &Topology,
     table: &PgTable,
     past: &[&PgTable],

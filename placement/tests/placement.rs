@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_placement::{
     Device, DeviceState, FailureDomain, FormerPositions, PgTable, PlacementError, Position, Shape, Topology, assign,
-    assign_with_holes, assign_with_returns, check, divert, redirect, turn_back,
+    assign_with_holes, assign_with_returns, check, divert, redirect, revert,
 };
 use xsan_types::{DeviceId, NodeId, PoolId};
 
@@ -340,7 +340,7 @@ fn data_on_its_way_to_a_device_that_leaves_goes_back_or_elsewhere_and_nothing_el
 }
 
 #[test]
-fn a_position_turns_back_only_to_where_it_was_and_never_beside_another_one_of_its_group() {
+fn a_position_reverts_only_to_where_it_was_and_never_beside_another_one_of_its_group() {
     let devices = cluster(4, 1, |_, _| 1 << 40);
     let now = topology(&devices);
     let table = |places: [usize; 2]| PgTable {
@@ -348,7 +348,7 @@ fn a_position_turns_back_only_to_where_it_was_and_never_beside_another_one_of_it
         ..assign(&now, Shape { pg_count: 1, ..shape(2, FailureDomain::Host) }, None).unwrap()
     };
     let returned = [(devices[0].id, [xsan_placement::Position { group: 0, index: 0 }].into())].into();
-    let turned = |next, past| turn_back(&now, &table(next), &[&table(past)], &BTreeSet::new(), &returned);
+    let turned = |next, past| revert(&now, &table(next), &[&table(past)], &BTreeSet::new(), &returned);
     assert_eq!(turned([2, 1], [0, 1]), table([0, 1]));
     assert_eq!(turned([2, 1], [3, 1]), table([2, 1]), "its rebuild has ended: that is the next move's");
     assert_eq!(turned([2, 0], [0, 1]), table([2, 0]), "it has got the other position");
@@ -436,7 +436,7 @@ fn moves_are_changed_as_they_always_were() {
     let [full, new] = [5, 12].map(|host| former(host).into_keys().collect());
     let tables = [
         redirect(&uneven(12, &[3, 4]), &rebuilt, &[&made], &none),
-        turn_back(&all, &rebuilt, &[&made], &none, &former(3)),
+        revert(&all, &rebuilt, &[&made], &none, &former(3)),
         divert(&uneven(13, &[3]), &rebuilt, &[&made], &none, (&full, &new)),
         assign_with_returns(&all, shape, shape.width, Some(&rebuilt), &former(3)).unwrap(),
     ];

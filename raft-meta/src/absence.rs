@@ -96,7 +96,7 @@ impl MetaState {
     /// Whether the move of a pool gives a device that was marked out automatically its share back.
     pub fn has_return(&self, pool: PoolId) -> bool {
         let next = self.pools.get(&pool).and_then(|pool| pool.next.as_ref());
-        // A move that has turned back may leave some of its positions to the next one.
+        // A move that has reverted may leave some of its positions to the next one.
         let gets_share = |(device, left): (&DeviceId, &BTreeSet<_>)| {
             left.is_empty() || !self.auto_out.contains(device) && next.is_some_and(|next| next.holds(*device))
         };

@@ -79,7 +79,7 @@ impl MetaState {
             }
             Command::PlanMove { .. }
             | Command::RedirectMove { .. }
-            | Command::TurnBack { .. }
+            | Command::RevertMove { .. }
             | Command::Divert { .. }
             | Command::FinishMove { .. }
             | Command::CancelMove { .. }

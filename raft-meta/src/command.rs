@@ -6,8 +6,8 @@ use crate::attachments::AttachmentChange;
 use crate::backups::BackupCommand;
 use crate::format::{
     ABSENCE_SINCE, ATTACHMENTS_SINCE, BACKUP_SCHEDULES_SINCE, BANDS_SINCE, GIVE_UP_SINCE, INCOMPLETE_SINCE,
-    LIMITS_SINCE, OPTIONS_SINCE, POOL_CHANGES_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE,
-    SNAPSHOT_VERSION_UNREPORTED, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
+    LIMITS_SINCE, OPTIONS_SINCE, POOL_CHANGES_SINCE, REDIRECT_SINCE, RETURNS_SINCE, REVERT_SINCE, SAFEGUARDS_SINCE,
+    SHARED_SINCE, SNAPSHOT_VERSION_UNREPORTED, SNAPSHOTS_SINCE, TRASH_SINCE,
 };
 use crate::hosts::{Authority, Candidacy, TokenRecord};
 use crate::incomplete::IncompleteCommand;
@@ -319,7 +319,7 @@ pub enum Command {
     RememberPositions,
     /// Positions that are on their way from devices which have returned go back to these (docs/design/placement.md#older-feature-versions).
     /// If there are none it changes nothing but the version.
-    TurnBack {
+    RevertMove {
         /// Whose data moves.
         pool: PoolId,
     },
@@ -330,7 +330,7 @@ pub enum Command {
         pool: PoolId,
         /// The full devices.
         from: BTreeSet<DeviceId>,
-        /// Devices that have room. Those that have positions of the pool are left out.
+        /// Devices that have space. Those that have positions of the pool are left out.
         to: BTreeSet<DeviceId>,
     },
     /// Suspect volumes, and the other safeguards of version 18.
@@ -348,7 +348,7 @@ pub enum Command {
         changes: Changes,
     },
     /// Starts a move, or changes the targets of the running one (docs/design/placement.md#the-planner).
-    /// It replaces `PlanMove`, `RedirectMove`, `TurnBack` and `Divert`.
+    /// It replaces `PlanMove`, `RedirectMove`, `RevertMove` and `Divert`.
     Rebalance(crate::moves::Rebalance),
     /// Backup schedules (docs/design/management.md#scheduled-backups).
     Backup(BackupCommand),
@@ -410,7 +410,7 @@ impl Command {
             Self::Pool(_) => POOL_CHANGES_SINCE,
             Self::AllowBands => BANDS_SINCE,
             Self::RememberPositions => RETURNS_SINCE,
-            Self::TurnBack { .. } | Self::Divert { .. } => TURN_BACK_SINCE,
+            Self::RevertMove { .. } | Self::Divert { .. } => REVERT_SINCE,
             Self::Safeguard(_) => SAFEGUARDS_SINCE,
             Self::Rebalance(_) => OPTIONS_SINCE,
             Self::Backup(_) => BACKUP_SCHEDULES_SINCE,

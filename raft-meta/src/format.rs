@@ -45,8 +45,8 @@ pub const COMPRESSION_SINCE: u16 = 14;
 pub const BANDS_SINCE: u16 = 15;
 /// The version that brought former positions of devices that are marked out automatically.
 pub const RETURNS_SINCE: u16 = 16;
-/// The version that brought moves that turn back, or are diverted.
-pub const TURN_BACK_SINCE: u16 = 17;
+/// The version that brought moves that revert, or are diverted.
+pub const REVERT_SINCE: u16 = 17;
 /// The version that brought [`crate::Safeguards`].
 pub const SAFEGUARDS_SINCE: u16 = 18;
 /// The version that brought tagged options, and a feature version that is separate from the snapshot format.

@@ -159,7 +159,7 @@ impl Cluster {
     /// A directory for `xsan dev` with these options; nothing runs yet.
     ///
     /// # Panics
-    /// There is too little room.
+    /// There is too little space.
     #[must_use]
     pub fn new(options: &[&str]) -> Self {
         let turn = Arc::new(Turn::take());

@@ -565,8 +565,8 @@ impl Hosts {
     /// Who serves a volume, as `at` sees it.
     #[must_use]
     pub fn server_of(&self, at: usize, volume: &str) -> Option<String> {
-        let told = self.ok(at, &["volume", "stat", volume]);
-        told["node"].as_str().map(str::to_owned)
+        let reported = self.ok(at, &["volume", "stat", volume]);
+        reported["node"].as_str().map(str::to_owned)
     }
 
     /// Connects to a volume at a node.

@@ -18,7 +18,7 @@ pub enum Fault {
     Slow,
     /// There is no answer, and the connection stays.
     Silent,
-    /// There is no room for what is written.
+    /// There is no space for what is written.
     Full,
     /// It is refused.
     Forbidden,

@@ -187,12 +187,12 @@ async fn pause(millis: u64) {
 
 /// The node that serves a volume, if one that runs says so; else any.
 fn server(hosts: &Hosts, volume: &str) -> usize {
-    let told = (1..=hosts.count()).filter(|&node| hosts.runs(node)).find_map(|node| {
-        let told = hosts.run(node, &["volume", "stat", volume]);
-        let name = (told.code == 0).then(|| told.json()["node"].as_str().map(str::to_owned)).flatten()?;
+    let reported = (1..=hosts.count()).filter(|&node| hosts.runs(node)).find_map(|node| {
+        let reported = hosts.run(node, &["volume", "stat", volume]);
+        let name = (reported.code == 0).then(|| reported.json()["node"].as_str().map(str::to_owned)).flatten()?;
         name.strip_prefix('n')?.parse().ok()
     });
-    told.unwrap_or(1)
+    reported.unwrap_or(1)
 }
 
 /// How many hosts may lose more than their process in a round: what the pool tolerates (R7). Others are only killed instead.
@@ -214,7 +214,7 @@ async fn strike(hosts: &mut Hosts, volume: &str, fault: &Fault, struck: &mut BTr
         }
         Fault::FreezeServer(time) => freeze(hosts, serving, time).await,
         Fault::Freeze(node, time) => freeze(hosts, node, time).await,
-        // Refused or slow while others are away: that is what the round is about.
+        // Refused or slow while others are offline: that is what the round is about.
         Fault::Attach(node) => drop(hosts.run(node, &["volume", "attach", volume])),
         Fault::CutServer(time) => cut(hosts, |network| network.split(&[serving], &others(serving)), time).await,
         Fault::CutOff(node, time) => cut(hosts, |network| network.split(&[node], &others(node)), time).await,

@@ -104,8 +104,8 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
         return because(State::NotCompliant, "marked as suspect; see `xsan health`".to_owned());
     }
     if let Some(pool) = pool.filter(|pool| pool.worst_down > 0 && volume.redundancy != "empty") {
-        let (name, away) = (&pool.name, pool.away.join(", "));
-        return because(State::NotCompliant, format!("pool {name} is degraded (missing {away}); see `xsan health`"));
+        let (name, offline) = (&pool.name, pool.away.join(", "));
+        return because(State::NotCompliant, format!("pool {name} is degraded (missing {offline}); see `xsan health`"));
     }
     if volume.reservation_missed {
         return because(

@@ -168,7 +168,7 @@ impl Guarded {
         self.bytes.len() - start
     }
 
-    /// Puts a piece where room was left first, directly behind the header.
+    /// Puts a piece where space was left first, directly behind the header.
     pub fn fill_first(&mut self, number: u32, content: &[u8]) {
         let (place, rest) = self.bytes[HEADER_BYTES..].split_at_mut(content.len());
         place.copy_from_slice(content);

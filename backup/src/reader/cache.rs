@@ -29,7 +29,7 @@ impl<K, V> Weighter<K, Arc<V>> for Size<V> {
 /// A cache of `mebibytes`, for about `items` values.
 pub fn new<K: Eq + Hash, V>(mebibytes: u64, items: usize, size: fn(&V) -> usize) -> Cache<K, V> {
     let mut options = OptionsBuilder::new();
-    // By default, new entries get 3 % of the room, and a scan would evict a piece before it reaches its next block.
+    // By default, new entries get 3 % of the space, and a scan would evict a piece before it reaches its next block.
     options.shards(1).hot_allocation(0.5).weight_capacity(mebibytes << 20).estimated_items_capacity(items);
     let options = options.build().expect("both capacities are given");
     Cache::with_options(options, Size(size), BuildHasherDefault::default(), DefaultLifecycle::default())

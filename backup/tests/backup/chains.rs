@@ -79,17 +79,17 @@ async fn a_hundredth_changed_at_random_is_a_hundredth_read_and_sent() {
         volume.0[random.below(BLOCKS) as usize] = random.word() / 3 * 3;
     }
     let source = Snapshot::new(&volume, Some(&first.volume));
-    let told = Arc::new(Mutex::new(Vec::new()));
+    let reported = Arc::new(Mutex::new(Vec::new()));
     let on_progress = Arc::new({
-        let told = told.clone();
-        move |progress: Progress| told.lock().unwrap().push(progress)
+        let reported = reported.clone();
+        move |progress: Progress| reported.lock().unwrap().push(progress)
     });
     let new = new_backup(1, Some(first.backup.id));
     let backup = repository.back_up(source.clone(), new, on_progress).await.unwrap();
     let read = source.read_blocks.load(Ordering::Relaxed);
     assert!(read <= BLOCKS / 100, "{read} blocks read");
     assert!(backup.sent_bytes < BLOCKS / 100 * BLOCK_BYTES * 103 / 100, "{} bytes sent", backup.sent_bytes);
-    let last = *told.lock().unwrap().last().unwrap();
+    let last = *reported.lock().unwrap().last().unwrap();
     assert_eq!(last, Progress { done: read * BLOCK_BYTES, total: read * BLOCK_BYTES });
     assert_restores(&repository, &Kept { backup, volume }, "after 1 %").await;
 }

@@ -27,31 +27,31 @@ async fn read(objects: &Arc<dyn Objects>, name: &str) -> Vec<u8> {
 }
 
 /// Restores every backup as far as it goes, and compares what is lost with what `verify` has told.
-async fn assert_told(repository: &Repository, kept: &[Kept], context: &str) -> usize {
+async fn assert_reported(repository: &Repository, kept: &[Kept], context: &str) -> usize {
     let report = repository.verify(Depth::Full, None, quiet()).await.unwrap();
     for kept in kept {
         let id = kept.backup.id;
-        let told = report.damaged.iter().find(|damaged| damaged.id == id);
+        let reported = report.damaged.iter().find(|damaged| damaged.id == id);
         let target = Empty::new(kept.backup.bytes);
         let is_gone = match repository.restore(id, target.clone(), true, quiet()).await {
             Ok(restored) => {
-                assert_eq!(told.map_or(&[][..], |told| &told.ranges), restored, "{context}");
+                assert_eq!(reported.map_or(&[][..], |reported| &reported.ranges), restored, "{context}");
                 let lost: BTreeSet<u64> = restored.iter().flat_map(|range| range.start.0..range.end().0).collect();
-                assert_eq!(told.map_or(0, |told| told.blocks), lost.len() as u64, "{context}");
+                assert_eq!(reported.map_or(0, |reported| reported.blocks), lost.len() as u64, "{context}");
                 let differences = target.differences(&kept.volume);
                 assert!(differences.iter().all(|lba| lost.contains(lba)), "{context}: wrong data, and nobody is told");
                 false
             }
             Err(Error::Unknown(_)) => true,
             Err(error) => {
-                assert!(matches!(error, Error::Damaged { .. }) && told.is_some(), "{context}: {error}");
+                assert!(matches!(error, Error::Damaged { .. }) && reported.is_some(), "{context}: {error}");
                 false
             }
         };
         let target = Empty::new(kept.backup.bytes);
         match repository.restore(id, target.clone(), false, quiet()).await {
-            Ok(_) => assert!(told.is_none() && target.differences(&kept.volume).is_empty(), "{context}"),
-            Err(error) => assert!(is_gone || told.is_some(), "{context}: {error}"),
+            Ok(_) => assert!(reported.is_none() && target.differences(&kept.volume).is_empty(), "{context}"),
+            Err(error) => assert!(is_gone || reported.is_some(), "{context}: {error}"),
         }
     }
     assert_eq!(report.objects.is_empty(), report.damaged.is_empty(), "{context}: {report:?}");
@@ -62,7 +62,7 @@ async fn assert_told(repository: &Repository, kept: &[Kept], context: &str) -> u
 async fn every_damaged_missing_or_swapped_object_is_told_with_its_ranges() {
     let objects = memory();
     let (repository, kept) = history(&objects).await;
-    assert_eq!(assert_told(&repository, &kept, "sound").await, 0);
+    assert_eq!(assert_reported(&repository, &kept, "sound").await, 0);
     let names = names(&objects).await;
     let mut random = Random::new(9);
     for (number, name) in names.iter().enumerate() {
@@ -84,13 +84,13 @@ async fn every_damaged_missing_or_swapped_object_is_told_with_its_ranges() {
                 Some(bytes) => objects.put(name.clone(), bytes).await.unwrap(),
                 None => objects.delete(vec![name.clone()]).await.unwrap(),
             }
-            let damaged = assert_told(&repository, &kept, &format!("{name}: {what}")).await;
+            let damaged = assert_reported(&repository, &kept, &format!("{name}: {what}")).await;
             let may_be_fine = what == "missing" && name.starts_with("backups/") || what == "longer";
             assert!(damaged > 0 || may_be_fine, "{name}: {what}");
         }
         objects.put(name.clone(), sound).await.unwrap();
     }
-    assert_eq!(assert_told(&repository, &kept, "sound again").await, 0);
+    assert_eq!(assert_reported(&repository, &kept, "sound again").await, 0);
 }
 
 #[tokio::test]
@@ -130,7 +130,7 @@ async fn a_prune_deletes_nothing_while_a_root_is_damaged() {
     assert!(matches!(error, Error::Damaged { .. }), "{error}");
     assert_eq!(names(&objects).await.len(), before);
     repository.prune(&[damaged], &[], Duration::MAX).await.unwrap();
-    assert_eq!(assert_told(&repository, &[kept[0].clone(), kept[2].clone()], "pruned").await, 0);
+    assert_eq!(assert_reported(&repository, &[kept[0].clone(), kept[2].clone()], "pruned").await, 0);
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ async fn a_damaged_backup_is_marked_until_as_deep_a_look_finds_it_sound() {
 }
 
 #[tokio::test]
-async fn a_try_that_a_newer_backup_has_overtaken_goes_soon_and_is_not_told_of() {
+async fn a_try_that_a_newer_backup_has_overtaken_goes_soon_and_is_not_reported() {
     let objects = memory();
     let sound = repository(objects.clone(), 16).await;
     let volume = Volume((1..100).collect());

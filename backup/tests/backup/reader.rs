@@ -92,7 +92,7 @@ async fn damage_fails_reads_with_the_name_of_the_object_until_it_is_repaired() {
             for read in (0..500).step_by(10).map(|lba| range(lba, 10)) {
                 match reader.read(read).await {
                     Ok(blocks) => assert!(blocks == kept.volume.content(read), "{name}: {read:?}"),
-                    Err(Error::Damaged { name: told, .. }) if name.starts_with(&told) => errors += 1,
+                    Err(Error::Damaged { name: reported, .. }) if name.starts_with(&reported) => errors += 1,
                     Err(error) => panic!("{name}: {error}"),
                 }
                 if let Ok((ranges, until)) = reader.data(read.start, 1).await {

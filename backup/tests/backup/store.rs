@@ -21,7 +21,7 @@ pub enum Fate {
     Refused,
     /// It is done, and the answer is lost.
     AnswerLost,
-    /// Writes are not done, since there is no room.
+    /// Writes are not done, since there is no space.
     Full,
     /// A read finds no object.
     Denied,

@@ -101,7 +101,7 @@ async fn fill(env: &Env, driver: &IoDriver, dir: &Path, number: u64, shards: u64
 /// Writes a small shard.
 async fn put(node: &Node, device: DeviceId, number: u64) {
     let (shard, data) = (shard(u64::MAX - number), vec![Buf::copied(&[7; 4096])]);
-    let put = PutShard { device, shard, epoch: Epoch(1), hash: [0; 32], data, room: SpaceClass::Free };
+    let put = PutShard { device, shard, epoch: Epoch(1), hash: [0; 32], data, space: SpaceClass::Free };
     node.put_shard(put).await.expect("a write");
 }
 

@@ -139,7 +139,7 @@ impl Bench {
         let (pool, began) = (&self.report.pool, self.env.now());
         loop {
             let status = self.client.status().await?;
-            let grant = space::grant(pool, &status.pool(pool)?.room, workload.name(), self.options.shape(workload));
+            let grant = space::grant(pool, &status.pool(pool)?.space, workload.name(), self.options.shape(workload));
             if grant.is_ok() || !self.has_deleted || self.env.now().since(began) > FREED_WITHIN {
                 show("");
                 return grant;
@@ -216,6 +216,6 @@ async fn select_pool<'a>(
 async fn watch_space(client: &Client, env: &Env, pool: &str) -> Result<!, Error> {
     loop {
         env.sleep(CHECK_INTERVAL).await;
-        space::check_spare(pool, &client.status().await?.pool(pool)?.room)?;
+        space::check_spare(pool, &client.status().await?.pool(pool)?.space)?;
     }
 }

@@ -231,20 +231,20 @@ impl Samples {
             gauge(
                 "xsan_pool_usable_bytes",
                 "Usable capacity of the pool, after redundancy and the reserve.",
-                pool.room.usable_bytes,
+                pool.space.usable_bytes,
             );
             gauge(
                 "xsan_pool_free_bytes",
                 "Free space in the pool, after redundancy and the reserve.",
-                pool.room.free_bytes,
+                pool.space.free_bytes,
             );
             let help = "Data that the pool can hold while the loss of a failure domain or disk can still be rebuilt; 0 if none can.";
-            gauge("xsan_pool_rebuildable_bytes", help, Some(pool.room.rebuildable_bytes.unwrap_or(0)));
+            gauge("xsan_pool_rebuildable_bytes", help, Some(pool.space.rebuildable_bytes.unwrap_or(0)));
             let help = "Data that can still be added while that loss can be rebuilt.";
             gauge(
                 "xsan_pool_rebuildable_free_bytes",
                 help,
-                pool.room.rebuild_covers.map_or(Some(0), |_| pool.room.rebuildable_free_bytes),
+                pool.space.rebuild_covers.map_or(Some(0), |_| pool.space.rebuildable_free_bytes),
             );
             let help = "Failure domains that the pool can lose when it is healthy.";
             gauge("xsan_pool_tolerated_failures", help, Some(pool.tolerates as u64));

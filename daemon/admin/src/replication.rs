@@ -184,9 +184,9 @@ pub(crate) fn tight_pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {
     let known = Known::new(&facts.view, facts.reports());
     let limits: BTreeMap<_, _> = limits_in_use(&facts.view).map(|(pool, limit)| (pool.id, limit.free_bytes)).collect();
     let space = |pool: &raft_meta::Pool| {
-        let room = PoolCapacity::of(&facts.view, &known, pool);
-        let free_bytes = room.free_bytes.min(limits.get(&pool.id).copied().unwrap_or(u64::MAX));
-        (pool.id, PoolSpace { usable_bytes: room.usable_bytes, free_bytes })
+        let capacity = PoolCapacity::of(&facts.view, &known, pool);
+        let free_bytes = capacity.free_bytes.min(limits.get(&pool.id).copied().unwrap_or(u64::MAX));
+        (pool.id, PoolSpace { usable_bytes: capacity.usable_bytes, free_bytes })
     };
     facts.view.pools.values().map(space).filter(|(_, space)| space.is_below(TIGHT_PERCENT)).collect()
 }

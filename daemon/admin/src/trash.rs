@@ -79,7 +79,7 @@ async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
         })
     };
     is_short(crate::status::device_facts(&*admin.cluster).await, PoolCapacity::taken_percent)
-        && is_short(admin.cluster.facts().await, |room| room.budget.least_percent())
+        && is_short(admin.cluster.facts().await, |space| space.budget.least_percent())
 }
 
 fn info(

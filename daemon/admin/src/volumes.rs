@@ -57,8 +57,8 @@ async fn volume_status(admin: Admin, caller: Caller, Path(name): Path<String>) -
     let found = details(&facts);
     // Whether the pool is full depends on how much of the other volumes is garbage.
     let pool = facts.view.volume_named(&name).and_then(|volume| facts.view.pools.get(&volume.pool));
-    let room = pool.map(|pool| PoolCapacity::of(&facts.view, &Known::new(&facts.view, facts.reports()), pool));
-    let seems_full = room.is_some_and(|room| room.taken_percent() >= MAY_BE_FULL_PERCENT)
+    let space = pool.map(|pool| PoolCapacity::of(&facts.view, &Known::new(&facts.view, facts.reports()), pool));
+    let seems_full = space.is_some_and(|space| space.taken_percent() >= MAY_BE_FULL_PERCENT)
         || found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == HealthCode::POOL_FULL);
     let mut found = if seems_full { details(&admin.cluster.facts().await) } else { found };
     if let Some(found) = &mut found {

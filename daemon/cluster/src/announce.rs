@@ -36,7 +36,7 @@ pub struct Announcer {
 /// Whether cleaning is urgent on a device.
 fn is_short(report: &DeviceReport) -> bool {
     let &DeviceReport { id: device, capacity, used, shards, members, failed, .. } = report;
-    DeviceStatus { device, incarnation: Incarnation(0), capacity, used, sector: 0, shards, members, failed }.need()
+    DeviceStatus { device, incarnation: Incarnation(0), capacity, used, sector: 0, shards, members, failed }.shortage()
         > 0.0
 }
 

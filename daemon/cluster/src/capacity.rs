@@ -56,8 +56,9 @@ impl PoolCapacity {
         let raw_bytes = devices.values().map(|(capacity, _)| capacity).sum();
         let fillable: u64 = devices.values().map(|(capacity, _)| available_bytes(*capacity, 0)).sum();
         let fits = |is_empty: bool| {
-            let room = |(capacity, used): &(u64, u64)| available_bytes(*capacity, if is_empty { 0 } else { *used });
-            fitting_bytes(pool, &devices.iter().map(|(device, fill)| (*device, room(fill))).collect())
+            let available =
+                |(capacity, used): &(u64, u64)| available_bytes(*capacity, if is_empty { 0 } else { *used });
+            fitting_bytes(pool, &devices.iter().map(|(device, fill)| (*device, available(fill))).collect())
         };
         let (total, left, usage) = (fits(true), fits(false), Usage::of(view, known));
         let limit_bytes = total - total / HEADROOM_DIVISOR;
@@ -128,16 +129,16 @@ impl PoolCapacity {
 pub fn online_bytes(view: &MetaState, known: &Known<'_>, pool: &Pool, offline: &BTreeSet<DeviceId>) -> u64 {
     let capacity = |id| known.device(id).map(|it| it.capacity).or_else(|| Some(view.devices.get(&id)?.capacity));
     let devices = pool.places().positions.iter().flatten().flatten().filter(|id| !view.is_given_up(**id));
-    let mut room = BTreeMap::from_iter(devices.map(|id| (*id, available_bytes(capacity(*id).unwrap_or(0), 0))));
-    let unlimited = room.values().sum();
-    room.iter_mut().filter(|(id, _)| offline.contains(id)).for_each(|(_, room)| *room = unlimited);
-    fitting_bytes(pool, &room)
+    let mut available = BTreeMap::from_iter(devices.map(|id| (*id, available_bytes(capacity(*id).unwrap_or(0), 0))));
+    let unlimited = available.values().sum();
+    available.iter_mut().filter(|(id, _)| offline.contains(id)).for_each(|(_, available)| *available = unlimited);
+    fitting_bytes(pool, &available)
 }
 
-/// How much fits if each device takes what `room` says. Segments go to all placement groups alike, and to none that has a full device.
-pub(crate) fn fitting_bytes(pool: &Pool, room: &BTreeMap<DeviceId, u64>) -> u64 {
-    let devices: Vec<DeviceId> = room.keys().copied().collect();
-    let mut left: Vec<u64> = room.values().copied().collect();
+/// How much fits if each device takes what `available` says. Segments go to all placement groups alike, and to none that has a full device.
+pub(crate) fn fitting_bytes(pool: &Pool, available: &BTreeMap<DeviceId, u64>) -> u64 {
+    let devices: Vec<DeviceId> = available.keys().copied().collect();
+    let mut left: Vec<u64> = available.values().copied().collect();
     let groups = pool.places().positions.iter();
     let groups = groups.map(|group| group.iter().flatten().filter_map(|device| devices.binary_search(device).ok()));
     // A group with fewer than k devices stores nothing.
@@ -236,7 +237,7 @@ mod tests {
         NodeReport { devices: vec![device], ..NodeReport::default() }
     }
 
-    fn room(state: &MetaState, reports: &[NodeReport]) -> PoolCapacity {
+    fn measured(state: &MetaState, reports: &[NodeReport]) -> PoolCapacity {
         PoolCapacity::of(state, &Known::new(state, reports), state.pools.values().next().expect("a pool"))
     }
 
@@ -250,13 +251,13 @@ mod tests {
         let state = cluster(Scheme::rs(2, 1).expect("a scheme"), &[100, 100, 100]);
         let reports: Vec<_> =
             [10, 40, 10].iter().zip(1..).map(|(used, number)| report(&state, number, *used)).collect();
-        let room = room(&state, &reports);
-        assert_eq!(room.raw_bytes, 300 * GIB);
-        assert!(room.reserved_bytes > 23 * GIB && room.reserved_bytes < 25 * GIB, "{room:?}");
-        assert_about(room.usable_bytes, 184);
-        assert_about(room.free_bytes, 104);
-        assert!(room.budget.limit_bytes.abs_diff(with_overhead(room.usable_bytes)) <= 1, "{room:?}");
-        assert!(room.all_answer);
+        let measured = measured(&state, &reports);
+        assert_eq!(measured.raw_bytes, 300 * GIB);
+        assert!(measured.reserved_bytes > 23 * GIB && measured.reserved_bytes < 25 * GIB, "{measured:?}");
+        assert_about(measured.usable_bytes, 184);
+        assert_about(measured.free_bytes, 104);
+        assert!(measured.budget.limit_bytes.abs_diff(with_overhead(measured.usable_bytes)) <= 1, "{measured:?}");
+        assert!(measured.all_answer);
     }
 
     #[test]
@@ -264,12 +265,12 @@ mod tests {
         let mut state = cluster(Scheme::rs(2, 1).expect("a scheme"), &[100, 100, 100]);
         for (device, usable_gib) in [(3, 184), (2, 0)] {
             state.apply(&Command::LoseDevice { device: DeviceId(device) }).expect("given up");
-            assert_about(room(&state, &[]).free_bytes, usable_gib);
+            assert_about(measured(&state, &[]).free_bytes, usable_gib);
         }
     }
 
     #[test]
-    fn garbage_that_snapshots_keep_is_no_room() {
+    fn garbage_that_snapshots_keep_is_no_space() {
         let space = Space { live_bytes: 32 * GIB, stored_bytes: 42 * GIB, ..Space::default() };
         assert_eq!(space.cleanable_bytes(), 9 * GIB);
         assert_eq!(Space { pinned_garbage_bytes: 8 * GIB, ..space }.cleanable_bytes(), 2 * GIB);
@@ -288,7 +289,7 @@ mod tests {
                 "state": "serving", "size": GIB, "clients": 0, "space": space, "engine": EngineStatus::default(),
             });
             reports[0].volumes.insert(id, serde_json::from_value(volume).expect("a report"));
-            room(&state, &reports).free_bytes
+            measured(&state, &reports).free_bytes
         };
         assert_about(free(7), 2);
         assert_about(free(8), 2);
@@ -297,9 +298,9 @@ mod tests {
     #[test]
     fn a_pool_is_not_full_before_every_group_has_a_full_device() {
         let state = cluster(Scheme::replica(2).expect("a scheme"), &[100, 100, 100, 100]);
-        let room = room(&state, &[report(&state, 1, 99)]);
+        let measured = measured(&state, &[report(&state, 1, 99)]);
         // Two copies on the three others.
-        assert!(room.free_bytes > 106 * GIB && room.free_bytes < 149 * GIB, "{room:?}");
-        assert!(!room.all_answer, "nobody has said how full those are");
+        assert!(measured.free_bytes > 106 * GIB && measured.free_bytes < 149 * GIB, "{measured:?}");
+        assert!(!measured.all_answer, "nobody has said how full those are");
     }
 }

@@ -26,9 +26,9 @@ impl Growths {
     pub fn look(&self, now: Moment, view: &MetaState, known: &Known<'_>) {
         self.0.lock().retain(|pool, _| view.pools.contains_key(pool));
         for pool in view.pools.values() {
-            let room = PoolCapacity::of(view, known, pool);
-            if room.all_answer && room.volumes.is_some() {
-                self.note(now, pool.id, room.taken_bytes());
+            let space = PoolCapacity::of(view, known, pool);
+            if space.all_answer && space.volumes.is_some() {
+                self.note(now, pool.id, space.taken_bytes());
             }
         }
     }

@@ -69,7 +69,8 @@ impl Maps {
         if view.epoch < tracker.revisions.epoch {
             return None;
         }
-        let is_short = |device| statuses.get(device).is_some_and(|status| status.need() > 0.0 || !status.has_space());
+        let is_short =
+            |device| statuses.get(device).is_some_and(|status| status.shortage() > 0.0 || !status.has_space());
         let has_free_space = self.nodes_announce() && !view.devices.keys().any(is_short);
         tracker.update(view, self.peers.own(), has_free_space, |device, node| Observation {
             is_online: self.is_online(node, device, &absent),

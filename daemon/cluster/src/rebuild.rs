@@ -45,7 +45,7 @@ impl Request for Rebuild {
 pub struct RemoteHelper(pub Arc<Peer>);
 
 impl Helper for RemoteHelper {
-    fn fill(&self, order: Order, patience: Duration) -> BoxFuture<'static, Option<Holes>> {
+    fn repair(&self, order: Order, patience: Duration) -> BoxFuture<'static, Option<Holes>> {
         let peer = Arc::clone(&self.0);
         Box::pin(async move { Some(Holes(rpc::call(&peer, &Rebuild(order), patience).await?.missing)) })
     }

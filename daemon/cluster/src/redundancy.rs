@@ -422,8 +422,8 @@ fn most_in(one: &PgTable, other: &PgTable, devices: &BTreeSet<DeviceId>) -> usiz
 /// This only orders work, so an outdated finding counts, too.
 pub fn likely_survives(view: &MetaState, known: &Known<'_>, volume: &Volume) -> usize {
     let Some(pool) = view.pools.get(&volume.pool) else { return 0 };
-    let away = view.devices.keys().copied().filter(|device| !known.is_present(*device));
-    let without = away.chain(known.newest(volume).into_iter().flat_map(|newest| &newest.lacks).copied()).collect();
+    let offline = view.devices.keys().copied().filter(|device| !known.is_present(*device));
+    let without = offline.chain(known.newest(volume).into_iter().flat_map(|newest| &newest.lacks).copied()).collect();
     pool.scheme.tolerates().saturating_sub(most_in(&pool.table, pool.places(), &without))
 }
 
@@ -501,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_is_to_be_checked_anew_is_ranked_by_what_it_lacked_and_by_who_is_away() {
+    fn a_volume_that_is_to_be_checked_anew_is_ranked_by_what_it_lacked_and_by_who_is_offline() {
         let (state, id) = cluster();
         let volume = &state.volumes[&id];
         let survives = |lacks: &[u128], present: &[u128]| {

@@ -60,7 +60,7 @@ impl Reservations {
         self.raw_bytes(view, |other| class.is_none() || view.classes_of(other).data == class)
     }
 
-    fn demand(&self, view: &MetaState, pool: &Pool, room: &PoolCapacity, usage: &Usage) -> Demand {
+    fn demand(&self, view: &MetaState, pool: &Pool, space: &PoolCapacity, usage: &Usage) -> Demand {
         // Unlike the usage, this sum does not depend on the reports of hosts.
         let reserved = self.raw_bytes_within(view, pool.id) * pool.scheme.k() as u128 / pool.scheme.width() as u128;
         Demand {
@@ -68,7 +68,7 @@ impl Reservations {
             needed_bytes: usage.needed_bytes(pool).max(u64::try_from(reserved).unwrap_or(u64::MAX)),
             limit_bytes: Limit::of(view, pool.id)
                 .map_or(u64::MAX, |limit| limit.limit_bytes)
-                .min(room.budget.limit_bytes),
+                .min(space.budget.limit_bytes),
         }
     }
 
@@ -78,10 +78,10 @@ impl Reservations {
         view: &MetaState,
         known: &Known<'_>,
         pool: &Pool,
-        room: &PoolCapacity,
+        space: &PoolCapacity,
         usage: &Usage,
     ) -> u64 {
-        let Demand { needed_bytes, limit_bytes, .. } = self.demand(view, pool, room, usage);
+        let Demand { needed_bytes, limit_bytes, .. } = self.demand(view, pool, space, usage);
         let excess = needed_bytes.saturating_sub(limit_bytes);
         let is_unfilled = |volume: &Volume| {
             let filled = known.space(volume).map_or(0, |it| it.stored_bytes.saturating_sub(it.cleanable_bytes()));

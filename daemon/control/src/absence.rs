@@ -56,13 +56,13 @@ impl Absences {
     /// Takes in the reports, and returns the commands that mark devices out after a long absence, or in after their return.
     pub fn decide(&mut self, now: Moment, view: &MetaState, reports: &Reports) -> Vec<Command> {
         self.learn(now, view, reports);
-        let away: BTreeMap<DeviceId, Duration> =
+        let offline: BTreeMap<DeviceId, Duration> =
             self.since.keys().map(|device| (*device, self.of(now, *device))).collect();
         let is_back = |device: &&DeviceId| reports.nodes.values().any(|report| serves(report, **device));
-        let back = view.auto_out.iter().filter(|device| !away.contains_key(device)).filter(is_back);
+        let back = view.auto_out.iter().filter(|device| !offline.contains_key(device)).filter(is_back);
         let back = back.map(|&device| Command::SetDeviceState { device, state: DeviceState::In });
         let mut commands: Vec<Command> = back.collect();
-        let due = prospect(view, &reports.all().collect::<Vec<_>>(), &away).due(view);
+        let due = prospect(view, &reports.all().collect::<Vec<_>>(), &offline).due(view);
         if !due.is_empty() && commands.is_empty() {
             tracing::warn!(devices = ?due, "marking devices out because they have been offline too long; their data will be rebuilt");
             commands.push(Command::AutoOut { devices: due, epoch: view.epoch });
@@ -115,11 +115,11 @@ impl Prospect {
     }
 }
 
-/// The prospect of the devices in `away`, which says how long each has been offline.
-pub fn prospect(view: &MetaState, reports: &[&NodeReport], away: &BTreeMap<DeviceId, Duration>) -> Prospect {
+/// The prospect of the devices in `offline`, which says how long each has been offline.
+pub fn prospect(view: &MetaState, reports: &[&NodeReport], offline: &BTreeMap<DeviceId, Duration>) -> Prospect {
     let is_in = |device: &DeviceId| view.devices.get(device).is_some_and(|record| record.state == DeviceState::In);
-    let missing: BTreeSet<DeviceId> = away.keys().copied().filter(is_in).collect();
-    let wait = |device: &DeviceId| Some((*device, patience(view, *device)?.saturating_sub(away[device])));
+    let missing: BTreeSet<DeviceId> = offline.keys().copied().filter(is_in).collect();
+    let wait = |device: &DeviceId| Some((*device, patience(view, *device)?.saturating_sub(offline[device])));
     let left: BTreeMap<DeviceId, Duration> = missing.iter().filter_map(wait).collect();
     let mut classes: BTreeMap<_, BTreeSet<DeviceId>> = BTreeMap::new();
     for &device in missing.iter().filter(|_| !left.is_empty()) {
@@ -139,7 +139,7 @@ pub fn prospect(view: &MetaState, reports: &[&NodeReport], away: &BTreeMap<Devic
 /// The state of the rebuild of these devices; `None` if none of their data is offline.
 pub fn rebuild(
     view: &MetaState,
-    away: &BTreeMap<DeviceId, Duration>,
+    offline: &BTreeMap<DeviceId, Duration>,
     prospect: &Prospect,
     devices: &[DeviceId],
 ) -> Option<Rebuild> {
@@ -147,10 +147,11 @@ pub fn rebuild(
         !view.is_placed(device) && view.pools.keys().any(|pool| view.has_former_positions(*pool, device))
     };
     // A device that was marked in and failed again before it got positions counts as marked out.
-    let is_aside =
-        |device: &&DeviceId| view.auto_out.contains(device) || away.contains_key(device) && has_no_share_yet(**device);
+    let is_aside = |device: &&DeviceId| {
+        view.auto_out.contains(device) || offline.contains_key(device) && has_no_share_yet(**device)
+    };
     let (aside, others): (Vec<DeviceId>, Vec<DeviceId>) = devices.iter().partition(is_aside);
-    let Some(missing) = others.iter().find(|device| away.contains_key(device) && view.is_placed(**device)) else {
+    let Some(missing) = others.iter().find(|device| offline.contains_key(device) && view.is_placed(**device)) else {
         let is_running = aside.iter().any(|device| view.is_placed(*device));
         return (!aside.is_empty()).then_some(if is_running { Rebuild::Runs } else { Rebuild::Done });
     };
@@ -254,10 +255,10 @@ mod tests {
             state.apply(&command).expect("applied");
         }
         [1, 5].into_iter().for_each(|node| down(&mut state, node));
-        let away = [1, 5].map(|number| (device(number), Duration::from_secs(600))).into();
-        let prospect = prospect(&state, &reports(&state, GIB).all().collect::<Vec<_>>(), &away);
+        let offline = [1, 5].map(|number| (device(number), Duration::from_secs(600))).into();
+        let prospect = prospect(&state, &reports(&state, GIB).all().collect::<Vec<_>>(), &offline);
         assert_eq!(prospect.due(&state), [device(5)].into());
-        assert!(matches!(rebuild(&state, &away, &prospect, &[device(1)]), Some(Rebuild::ByHand { .. })));
+        assert!(matches!(rebuild(&state, &offline, &prospect, &[device(1)]), Some(Rebuild::ByHand { .. })));
     }
 
     fn down(state: &mut MetaState, node: u32) {
@@ -278,9 +279,10 @@ mod tests {
         Moment(0).after(Duration::from_secs(seconds))
     }
 
-    fn seen(state: &MetaState, used: u64, away: &[(u32, u64)]) -> Prospect {
-        let away = away.iter().map(|(number, seconds)| (device(*number), Duration::from_secs(*seconds))).collect();
-        prospect(state, &reports(state, used).all().collect::<Vec<_>>(), &away)
+    fn seen(state: &MetaState, used: u64, offline: &[(u32, u64)]) -> Prospect {
+        let offline =
+            offline.iter().map(|(number, seconds)| (device(*number), Duration::from_secs(*seconds))).collect();
+        prospect(state, &reports(state, used).all().collect::<Vec<_>>(), &offline)
     }
 
     #[test]
@@ -355,26 +357,26 @@ mod tests {
     }
 
     #[test]
-    fn a_rebuild_does_not_count_on_a_new_disk_that_is_away_itself() {
+    fn a_rebuild_does_not_count_on_a_new_disk_that_is_offline_itself() {
         for (owner, due) in [(2, vec![device(2), device(9)]), (3, vec![device(2)])] {
             let mut state = cluster(4);
             let new = Command::AddDevice { device: device(9), node: NodeId(owner), capacity: 100 * GIB };
             state.apply(&new).expect("added");
             down(&mut state, 2);
-            let away = [(2, 700), (9, 1)];
-            assert_eq!(seen(&state, GIB, &away).due(&state), due.into_iter().collect());
-            assert_eq!(seen(&state, 8 * GIB, &away).due(&state), [].into(), "only the new disk has room");
+            let offline = [(2, 700), (9, 1)];
+            assert_eq!(seen(&state, GIB, &offline).due(&state), due.into_iter().collect());
+            assert_eq!(seen(&state, 8 * GIB, &offline).due(&state), [].into(), "only the new disk has room");
             assert_eq!(seen(&state, GIB, &[(2, 1), (9, 700)]).due(&state), [].into(), "it begins no rebuild");
         }
     }
 
     #[test]
-    fn a_host_that_dies_again_after_its_rebuild_has_turned_back_needs_no_more_room() {
+    fn a_host_that_dies_again_after_its_rebuild_has_reverted_needs_no_more_space() {
         let (mut state, pool) = (cluster(4), PoolId(1));
-        state.apply(&Command::TurnBack { pool }).expect("done");
+        state.apply(&Command::RevertMove { pool }).expect("done");
         state.apply(&Command::AutoOut { devices: [device(2)].into(), epoch: state.epoch }).expect("set aside");
         let back = Command::SetDeviceState { device: device(2), state: DeviceState::In };
-        for command in [Command::PlanMove { pool, holes_allowed: false }, back, Command::TurnBack { pool }] {
+        for command in [Command::PlanMove { pool, holes_allowed: false }, back, Command::RevertMove { pool }] {
             state.apply(&command).expect("done");
         }
         down(&mut state, 2);
@@ -394,8 +396,8 @@ mod tests {
         assert!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle.is_some(), "it frees nothing during its own rebuild");
         state.apply(&Command::FinishMove { pool }).expect("done");
         assert_eq!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle, None);
-        let away = [(device(2), Duration::from_secs(700))].into();
-        let reported = rebuild(&state, &away, &Prospect::default(), &[device(2)]);
+        let offline = [(device(2), Duration::from_secs(700))].into();
+        let reported = rebuild(&state, &offline, &Prospect::default(), &[device(2)]);
         assert!(matches!(reported, Some(Rebuild::Done)), "nothing is missing if it goes again now");
     }
 

@@ -72,9 +72,9 @@ fn without(view: &MetaState, out: &BTreeSet<DeviceId>) -> MetaState {
 pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), ClusterError> {
     let view = &facts.view;
     let is_down = |node| view.node(node).is_some_and(|node| node.state == NodeState::Down);
-    let away = view.devices.values().filter(|record| is_down(record.node) || facts.is_missing(record.id));
+    let offline = view.devices.values().filter(|record| is_down(record.node) || facts.is_missing(record.id));
     // A new disk that is offline adds no space.
-    let unused = away.map(|record| record.id).filter(|device| !view.is_placed(*device));
+    let unused = offline.map(|record| record.id).filter(|device| !view.is_placed(*device));
     let out = &out.iter().copied().chain(unused).collect::<BTreeSet<_>>();
     let after = marked_out(view, out);
     // A pool that is undersized already must not lose another domain.

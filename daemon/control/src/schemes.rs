@@ -36,7 +36,7 @@ pub fn compare_in(
     });
     let (domains, known) = (domains.collect::<BTreeSet<_>>().len(), Known::new(view, facts.reports()));
     let outlook = |scheme: Scheme| {
-        let room = room(view, &known, scheme, failure_domain, class);
+        let space = space(view, &known, scheme, failure_domain, class);
         SchemeOutlook {
             scheme,
             option: match scheme.is_replica() {
@@ -45,18 +45,18 @@ pub fn compare_in(
             },
             tolerates: scheme.tolerates(),
             overhead: scheme.overhead(),
-            usable_bytes: room.as_ref().ok().map(|room| room.usable_bytes),
-            free_bytes: room.as_ref().ok().filter(|room| room.all_answer).map(|room| room.free_bytes),
-            can_rebuild: room.is_ok() && scheme.tolerates() > 0 && domains > scheme.width(),
-            recommended: room.is_ok() && scheme.tolerates() > 0 && scheme == recommend(domains),
-            refusal: room.err().map(|error| error.to_string()),
+            usable_bytes: space.as_ref().ok().map(|space| space.usable_bytes),
+            free_bytes: space.as_ref().ok().filter(|space| space.all_answer).map(|space| space.free_bytes),
+            can_rebuild: space.is_ok() && scheme.tolerates() > 0 && domains > scheme.width(),
+            recommended: space.is_ok() && scheme.tolerates() > 0 && scheme == recommend(domains),
+            refusal: space.err().map(|error| error.to_string()),
         }
     };
     let schemes = (1..=3).map(Scheme::replica).chain(ERASURE_CODES.map(|(k, m)| Scheme::rs(k, m))).flatten();
     Schemes { failure_domain, domains, schemes: schemes.map(outlook).collect() }
 }
 
-fn room(
+fn space(
     view: &MetaState,
     known: &Known<'_>,
     scheme: Scheme,

@@ -75,15 +75,15 @@ impl Count {
     }
 
     fn of(view: &MetaState, known: &Known<'_>, usage: &Usage, pool: &Pool) -> Self {
-        let (room, (least_bytes, most_bytes)) = (PoolCapacity::of(view, known, pool), usage.needed_bounds(pool));
+        let (space, (least_bytes, most_bytes)) = (PoolCapacity::of(view, known, pool), usage.needed_bounds(pool));
         let of_reserve =
             Limit::of(view, pool.id).map(|limit| Budget { limit_bytes: limit.limit_bytes, least_bytes, most_bytes });
-        let budget = of_reserve.filter(|budget| budget.limit_bytes < room.budget.limit_bytes).unwrap_or(room.budget);
+        let budget = of_reserve.filter(|budget| budget.limit_bytes < space.budget.limit_bytes).unwrap_or(space.budget);
         let mut count =
-            Self { budget, is_partial: !usage.is_complete, are_devices_online: room.all_answer, ..Self::default() };
+            Self { budget, is_partial: !usage.is_complete, are_devices_online: space.all_answer, ..Self::default() };
         count.with_stand_ins = with_stand_ins(view, known, usage, pool);
         (count.is_degraded, count.frees_nothing) =
-            (!room.all_answer || count.with_stand_ins.is_some(), known.frees_nothing());
+            (!space.all_answer || count.with_stand_ins.is_some(), known.frees_nothing());
         count.has_trash = view.trashed().any(|(volume, it)| volume.pool == pool.id && may_go_early(view, volume, it));
         let (mut open, mut own) = (0, 0);
         for neighbor in view.pools.keys().filter(|other| view.share_devices(pool.id, **other)) {

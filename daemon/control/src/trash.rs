@@ -62,13 +62,13 @@ pub fn taken_percent(view: &MetaState, known: &Known<'_>, reports: &Reports, poo
     }
     let is_own = |id| view.volume(id).is_some_and(|volume| volume.pool == pool.id);
     let mut served = reports.all().flat_map(|report| &report.volumes);
-    let room = PoolCapacity::of(view, known, pool);
-    if room.are_devices_full && served.any(|(id, reported)| reported.waits_for(WaitCause::NoSpace) && is_own(*id)) {
+    let space = PoolCapacity::of(view, known, pool);
+    if space.are_devices_full && served.any(|(id, reported)| reported.waits_for(WaitCause::NoSpace) && is_own(*id)) {
         return 100;
     }
     let limits = limits_in_use(view).filter(|(other, _)| view.share_devices(pool.id, other.id));
     let of_limit = limits.map(|(pool, limit)| limit.percent(Usage::of(view, known).needed_bounds(pool).0));
-    of_limit.fold(room.budget.least_percent(), u64::max)
+    of_limit.fold(space.budget.least_percent(), u64::max)
 }
 
 #[cfg(test)]
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_goes_when_its_time_is_over_or_its_pool_is_short_of_room_the_oldest_first() {
+    fn a_volume_goes_when_its_time_is_over_or_its_pool_is_short_of_space_the_oldest_first() {
         let mut state = with_trash();
         assert_eq!(next_name(&state, [84, 84]), None, "it can still be had back");
         assert_eq!(next_name(&state, [85, 0]).as_deref(), Some("b"));

@@ -100,8 +100,8 @@ impl Export for ReadOnlyExport {
         may_read_cold_data(&self.0.ownership.member.view(), self.0.volume)
     }
 
-    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
-        self.0.here()?.turn(bytes)
+    fn throttle(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        self.0.here()?.throttle(bytes)
     }
 
     fn info(&self) -> ExportInfo {

@@ -293,8 +293,8 @@ impl Export for StandbyExport {
         self.0.here.get().is_some_and(VolumeExport::writes_may_stall)
     }
 
-    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
-        self.0.here.get()?.turn(bytes)
+    fn throttle(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        self.0.here.get()?.throttle(bytes)
     }
 
     fn prepare_change(&self) -> Outcome<()> {

@@ -85,13 +85,13 @@ impl Broken {
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> NodeResult<u64> {
         let (rule, end) = (self.rule, offset + data.len() as u64);
         if rule == Rule::Append && offset > 0 && is_dropped(member.device, segment, offset) {
             return Box::pin(async move { Ok(end) });
         }
-        let answer = self.node.append(member, segment, offset, data, room);
+        let answer = self.node.append(member, segment, offset, data, space);
         Box::pin(async move {
             match (rule, answer.await) {
                 // Behind a gap of its own making.
@@ -125,14 +125,14 @@ impl NodeProxy for Broken {
     fn send<T: Answer>(&self, class: Class, _: Option<DeviceId>, request: NodeRequest) -> NodeResult<T> {
         // No append includes a flush, so that the rule applies to all flushes.
         T::pick_pending(match request {
-            NodeRequest::Append { member, segment, offset, data, room } => {
-                PendingAnswer::Length(self.broken_append(member, segment, offset, data, room))
+            NodeRequest::Append { member, segment, offset, data, space } => {
+                PendingAnswer::Length(self.broken_append(member, segment, offset, data, space))
             }
             NodeRequest::AppendWith { member, segment, offset, data, mode } => {
-                PendingAnswer::Appended(unflushed(self.broken_append(member, segment, offset, data, mode.room)))
+                PendingAnswer::Appended(unflushed(self.broken_append(member, segment, offset, data, mode.space)))
             }
             NodeRequest::AppendShardWith { device, incarnation, shard, offset, data, mode } => PendingAnswer::Appended(
-                unflushed(self.node.append_shard(device, incarnation, shard, offset, data, mode.room)),
+                unflushed(self.node.append_shard(device, incarnation, shard, offset, data, mode.space)),
             ),
             NodeRequest::Confirm { member } => PendingAnswer::Done(self.broken_confirm(member)),
             NodeRequest::Flush { request } => PendingAnswer::Done(self.broken_flush(request)),

@@ -84,7 +84,7 @@ impl TestNode {
     pub(crate) async fn put(&self, shard: ShardId) {
         let data = Buf::copied(&[7; 8192]);
         let (device, hash) = (self.device, *blake3::hash(&data).as_bytes());
-        let put = PutShard { device, shard, epoch: Epoch(0), hash, data: vec![data], room: SpaceClass::Free };
+        let put = PutShard { device, shard, epoch: Epoch(0), hash, data: vec![data], space: SpaceClass::Free };
         self.node.put_shard(put).await.expect("stored");
     }
 

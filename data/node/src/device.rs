@@ -41,7 +41,7 @@ use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_types::{ClusterId, DeviceId, ErrorKind, Generation, Incarnation, ShardId, VolumeId};
 use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, SpaceClass, reserve_bytes};
 
-/// Replicas and open shards grow by at least this, while there is room.
+/// Replicas and open shards grow by at least this, while there is space.
 const GROWTH_BYTES: u64 = 1 << 20;
 /// Open shards grow by a whole shard of a 4+2 pool while a device has [`AMPLE_BYTES`] free. In smaller steps, those of several volumes
 /// would alternate on the disk, and every rebuild, drain and scrub would seek for each step.
@@ -142,7 +142,7 @@ pub(crate) struct Device {
     pub(crate) unverified: AtomicBool,
     /// See [`crate::Node::set_unreadable`].
     pub(crate) unreadable: AtomicBool,
-    /// The last write of data found no room below the device.
+    /// The last write of data found no space below the device.
     pub(crate) lacks_room: AtomicBool,
     /// Calls that touch the disk and are not finished.
     pub(crate) running: AtomicU64,
@@ -351,9 +351,9 @@ impl Device {
         inner: &mut Inner,
         usage: Usage,
         bytes: u64,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> Result<Vec<Extent>, NodeError> {
-        let kept = match room {
+        let kept = match space {
             SpaceClass::Free => reserve_bytes(inner.space.capacity()),
             SpaceClass::Reserve => 0,
         };
@@ -366,7 +366,7 @@ impl Device {
 
     /// Space for something that grows from `reserved` to `end` by an append at `offset`.
     ///
-    /// What was sent behind a refused append finds a gap. It takes the room for both: the refused one comes again. Nothing begins with a
+    /// What was sent behind a refused append finds a gap. It takes the space for both: the refused one comes again. Nothing begins with a
     /// gap, though: that may as well be an append that comes late, when what it belongs to was sealed.
     pub(crate) fn grow(
         inner: &mut Inner,
@@ -374,7 +374,7 @@ impl Device {
         reserved: u64,
         offset: u64,
         end: u64,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> Result<Vec<Extent>, NodeError> {
         if end <= reserved {
             return Ok(Vec::new());
@@ -388,17 +388,17 @@ impl Device {
         {
             return Ok(extents);
         }
-        let ahead = match room {
+        let ahead = match space {
             SpaceClass::Free => GROWTH_BYTES,
             SpaceClass::Reserve => 0,
         };
-        Self::take_space(inner, usage, (end - reserved).max(ahead), room)
+        Self::take_space(inner, usage, (end - reserved).max(ahead), space)
     }
 
     /// Starts writes of `data` (concatenated) over device ranges; the writes run whether or not the future is polled.
     ///
     /// `NoSpace`: the file system below a device that is a file is full. Some of the bytes may be there, and nothing says so: whoever
-    /// asked notes only what was written, and may write the same again. (In the log there is room from the start: an error there
+    /// asked notes only what was written, and may write the same again. (In the log there is space from the start: an error there
     /// leaves the device's state in doubt, and fails it.)
     pub(crate) fn start_write(
         self: &Arc<Self>,

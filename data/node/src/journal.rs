@@ -81,10 +81,10 @@ impl Device {
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> NodeResult<u64> {
         count(&self.counters.appends, 1);
-        self.start_in_order(data, move |device, data| device.start_append(&at, segment, offset, data, room))
+        self.start_in_order(data, move |device, data| device.start_append(&at, segment, offset, data, space))
     }
 
     /// Everything up to the start of the device write happens in the caller's turn, so that appends stay in order.
@@ -94,7 +94,7 @@ impl Device {
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> Calls<NodeResult<u64>> {
         let bytes = data.len() as u64;
         let end = offset.checked_add(bytes).filter(|&end| end <= REPLICA_BYTES_MAX).ok_or(NodeError::Invalid)?;
@@ -116,7 +116,7 @@ impl Device {
                 // A repeat of what is there.
                 return Ok(Box::pin(async move { Ok(contiguous) }));
             }
-            let grown = Self::grow(&mut inner, Usage::Replica, reserved, offset, end, room)?;
+            let grown = Self::grow(&mut inner, Usage::Replica, reserved, offset, end, space)?;
             let member = self.live(&mut inner, at)?;
             let replica = member.replicas.entry(segment).or_default();
             replica.grow(grown.clone());

@@ -127,7 +127,7 @@ impl Node {
             active_half: 0,
             log_epoch: 1,
         };
-        // A file may have holes: a log write must find room, also when the file system is full.
+        // A file may have holes: a log write must find space, also when the file system is full.
         let zeroes = buffers.copy_of(&vec![0; LOG_OFFSET as usize]);
         for offset in (LOG_OFFSET..block.area_offset()).step_by(zeroes.len()) {
             disk.write(offset, zeroes.clone()).await.map_err(io)?;
@@ -606,9 +606,9 @@ impl NodeApi for Node {
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> NodeResult<u64> {
-        self.on(member.device, |device| device.append(member, segment, offset, data, room))
+        self.on(member.device, |device| device.append(member, segment, offset, data, space))
     }
 
     fn append_with(
@@ -620,7 +620,7 @@ impl NodeApi for Node {
         mode: AppendMode,
     ) -> NodeResult<Appended> {
         self.on(member.device, |device| {
-            device.flush_after(device.append(member, segment, offset, data, mode.room), Some(member), mode.flush)
+            device.flush_after(device.append(member, segment, offset, data, mode.space), Some(member), mode.flush)
         })
     }
 
@@ -729,9 +729,9 @@ impl NodeApi for Node {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> NodeResult<u64> {
-        self.on(device, |device| device.append_shard(incarnation, shard, offset, data, room))
+        self.on(device, |device| device.append_shard(incarnation, shard, offset, data, space))
     }
 
     fn append_shard_with(
@@ -744,7 +744,7 @@ impl NodeApi for Node {
         mode: AppendMode,
     ) -> NodeResult<Appended> {
         self.on(device, |device| {
-            device.flush_after(device.append_shard(incarnation, shard, offset, data, mode.room), None, mode.flush)
+            device.flush_after(device.append_shard(incarnation, shard, offset, data, mode.space), None, mode.flush)
         })
     }
 

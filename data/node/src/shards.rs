@@ -41,7 +41,7 @@ impl Device {
             if let Some(known) = device.locate(request.shard).await?
                 && known.hash == request.hash
                 && known.bytes == bytes
-                && device.is_whole(work, &known).await?
+                && device.is_intact(work, &known).await?
             {
                 // The call that put it may still be waiting for its flush.
                 device.flush().await?;
@@ -51,7 +51,7 @@ impl Device {
                 }
                 // Freed since, as somebody else's (P11): written anew.
             }
-            let extents = device.allocate(HEADER + bytes, request.room).await?;
+            let extents = device.allocate(HEADER + bytes, request.space).await?;
             let entry = ShardEntry { bytes, hash: request.hash, extents, allocation: device.next_allocation() };
             let mut pieces = Vec::with_capacity(request.data.len() + 1);
             pieces.push(device.buffers.copy_of(&entry.header(device.id, request.shard)));
@@ -240,7 +240,7 @@ impl Device {
     /// Checks a stored shard, and counts it if it is `Corrupt`. `NotFound`: it was freed or replaced meanwhile, so its place may have
     /// held other bytes.
     async fn verify(&self, work: Work, shard: ShardId, entry: &ShardEntry) -> Calls<()> {
-        if self.is_whole(work, entry).await? {
+        if self.is_intact(work, entry).await? {
             return Ok(());
         }
         if self.locate(shard).await?.is_none_or(|now| now.allocation != entry.allocation) {
@@ -251,7 +251,7 @@ impl Device {
     }
 
     /// Whether a shard's bytes can be read and have its hash.
-    async fn is_whole(&self, work: Work, entry: &ShardEntry) -> Calls<bool> {
+    async fn is_intact(&self, work: Work, entry: &ShardEntry) -> Calls<bool> {
         let mut hasher = blake3::Hasher::new();
         let mut offset = 0;
         while offset < entry.bytes {
@@ -479,10 +479,12 @@ impl Device {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> NodeResult<u64> {
         count(&self.counters.shard_appends, 1);
-        self.start_in_order(data, move |device, data| device.start_shard_append(incarnation, shard, offset, data, room))
+        self.start_in_order(data, move |device, data| {
+            device.start_shard_append(incarnation, shard, offset, data, space)
+        })
     }
 
     fn start_shard_append(
@@ -491,7 +493,7 @@ impl Device {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> Calls<NodeResult<u64>> {
         self.check_writable()?;
         if incarnation != self.incarnation {
@@ -521,7 +523,7 @@ impl Device {
                 }
             };
             // Appends come in order of rows and may overlap in time.
-            let grown = Self::grow(&mut inner, Usage::Shard, reserved, offset, HEADER + end, room)?;
+            let grown = Self::grow(&mut inner, Usage::Shard, reserved, offset, HEADER + end, space)?;
             let fresh = OpenShard {
                 boot: self.boot,
                 incarnation,

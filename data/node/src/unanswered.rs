@@ -1,4 +1,4 @@
-//! Writes that a disk has not answered yet. A disk may answer reads while these hang, as a thin one does that has no room below it.
+//! Writes that a disk has not answered yet. A disk may answer reads while these hang, as a thin one does that has no space below it.
 //!
 //! Watched are flushes, the log and whole shards. Guests' appends are not: they are many, and repair follows one that hangs with a whole shard.
 

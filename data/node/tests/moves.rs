@@ -175,7 +175,7 @@ fn put(number: u64, epoch: u64) -> PutShard {
         epoch: Epoch(epoch),
         hash: hash(number),
         data: vec![body(number)],
-        room: SpaceClass::Free,
+        space: SpaceClass::Free,
     }
 }
 

@@ -42,7 +42,7 @@ pub struct Order {
 /// Another node, as one that takes orders.
 pub trait Helper: Send + Sync + 'static {
     /// Has it run [`crate::Pool::help`]. `None`: it has not done that, or nothing is known after `patience`.
-    fn fill(&self, order: Order, patience: Duration) -> BoxFuture<'static, Option<Holes>>;
+    fn repair(&self, order: Order, patience: Duration) -> BoxFuture<'static, Option<Holes>>;
 }
 
 /// See `SegmentStore::repair_holes`. That a segment is lost is found in this process, and never taken from a helper.
@@ -83,7 +83,7 @@ pub(crate) async fn repair(
 /// Has a helper fill holes, and answers those that are left. `None`: it has filled none, and the owner is to try.
 async fn send(helper: Option<Arc<dyn Helper>>, order: Order) -> Option<Holes> {
     let holes = order.missing.clone();
-    let answer = helper?.fill(order, ANSWERS_WITHIN);
+    let answer = helper?.repair(order, ANSWERS_WITHIN);
     let Holes(missing) = answer.await?;
     let left: Vec<ShardIndex> = holes.iter().copied().filter(|hole| missing.contains(hole)).collect();
     (left.len() < holes.len()).then_some(Holes(left))

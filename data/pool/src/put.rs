@@ -55,7 +55,7 @@ pub(crate) async fn put(
             epoch: view.map.epoch,
             hash: shard.hash,
             data: shard.data.clone(),
-            room: SpaceClass::Free,
+            space: SpaceClass::Free,
         };
         let started = match claim {
             Claim::Repair(priority) => link.node.put_shard_with(request, priority),
@@ -67,15 +67,15 @@ pub(crate) async fn put(
                         Err(NodeError::NoSpace) => {
                             let _claim =
                                 pool.claim_reserve(&link, bytes, unsealed_bytes / pool.scheme().k() as u64).await?;
-                            link.node.put_shard(PutShard { room: SpaceClass::Reserve, ..request }).await
+                            link.node.put_shard(PutShard { space: SpaceClass::Reserve, ..request }).await
                         }
                         answer => answer,
                     }
                 })
             }
-            Claim::Insisting => {
-                insist(&pool, link, bytes, move |link, room| link.node.put_shard(PutShard { room, ..request.clone() }))
-            }
+            Claim::Insisting => insist(&pool, link, bytes, move |link, space| {
+                link.node.put_shard(PutShard { space, ..request.clone() })
+            }),
         };
         let has_position = |now: &View| now.up_position(segment.pg, index).is_some_and(|it| it.device == link.device);
         let error = match pool.while_map(has_position, started).await.unwrap_or(Err(NodeError::Unavailable)) {

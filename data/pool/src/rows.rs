@@ -377,14 +377,14 @@ async fn write(
     for ((index, position), pieces) in inner.positions.iter().enumerate().zip(shards).filter(|_| end > offset) {
         pool.stats.shard_write_bytes.add(end - offset);
         let (incarnation, shard) = (position.incarnation, inner.shard(index));
-        let answer = insist(&inner.pool, &position.link, end - offset, move |link, room| {
+        let answer = insist(&inner.pool, &position.link, end - offset, move |link, space| {
             link.node.append_shard_with(
                 link.device,
                 incarnation,
                 shard,
                 offset,
                 pieces.clone(),
-                AppendMode { room, flush },
+                AppendMode { space, flush },
             )
         });
         work.running.push(Box::pin(answer.map(move |answer| (index, answer))));

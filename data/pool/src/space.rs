@@ -188,7 +188,7 @@ impl Pool {
             statuses.iter().map(|(device, status)| (*device, self.full.without_rebuild_reserve(status))).collect();
         let groups =
             || view.best.iter().map(|&group| view.devices_of(group).filter_map(|device| statuses.get(&device)));
-        let shortages = groups().map(|devices| devices.map(DeviceStatus::need).fold(0.0, f64::max));
+        let shortages = groups().map(|devices| devices.map(DeviceStatus::shortage).fold(0.0, f64::max));
         let shortage = shortages.sum::<f64>() / view.best.len().max(1) as f64;
         let pressures = groups().map(|devices| devices.map(DeviceStatus::pressure).fold(0.0, f64::max));
         let pressure = pressures.sum::<f64>() / view.best.len().max(1) as f64;

@@ -275,8 +275,8 @@ impl SegmentStore for VolumeStore {
     ) -> StoreResult<Appended> {
         self.ledger.note_write();
         let (pool, bytes) = (self.current_pool(), data.len() as u64);
-        let append = move |link: &Link, room| {
-            link.node.append_with(member, segment, offset, data.clone(), AppendMode { room, flush })
+        let append = move |link: &Link, space| {
+            link.node.append_with(member, segment, offset, data.clone(), AppendMode { space, flush })
         };
         call(&pool.view(), member.device, |link| insist(&pool, link, bytes, append))
     }

@@ -222,7 +222,7 @@ impl Bucket for Tier {
             // Guests would wait for the copy of a whole segment.
             let join = move || body.iter().map(|piece| &**piece).collect::<Vec<&[u8]>>().concat();
             let bytes = inner.env.compute(join).await;
-            // Below a directory that is not mounted there is room as well.
+            // Below a directory that is not mounted there is space as well.
             inner.check_mark().await?;
             inner.counters.puts.inc();
             inner.counters.put_bytes.add(bytes.len() as u64);

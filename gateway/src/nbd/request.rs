@@ -203,7 +203,7 @@ fn check_range(command: u16, offset: u64, length: u64, rules: &Rules) -> Result<
     Ok(())
 }
 
-/// Ids of the payload form: two contexts at most are chosen; room for a few more keeps the refusal in the answer
+/// Ids of the payload form: two contexts at most are chosen; space for a few more keeps the refusal in the answer
 /// instead of in the length.
 const STATUS_PAYLOAD_MAX: u64 = 8 + 4 * 64;
 
@@ -273,8 +273,8 @@ pub fn payload_plan(request: &UnverifiedRequest, accepted: bool, rules: &Rules) 
 pub const LARGE_PAYLOAD: u32 = 32 << 10;
 const BUFFER_LOW: usize = 64 << 10;
 const BUFFER_HIGH: usize = 256 << 10;
-/// A new buffer is taken when less room than this is left at the end.
-const ROOM_MIN: usize = 8 << 10;
+/// A new buffer is taken when less space than this is left at the end.
+const SPACE_MIN: usize = 8 << 10;
 /// Most bytes read at once behind a large payload: what comes next is likely a header with another one, and whatever
 /// of that payload lands in the receive buffer must be copied.
 const AFTER_LARGE: usize = 4 << 10;
@@ -288,7 +288,7 @@ enum Taking {
     Waste(u64),
 }
 
-/// Finds requests in a stream of bytes. Call [`Input::room`], put bytes there, tell [`Input::filled`], then take what
+/// Finds requests in a stream of bytes. Call [`Input::space`], put bytes there, tell [`Input::filled`], then take what
 /// is complete: [`Input::header`], [`Input::begin`], [`Input::payload`].
 pub struct Input {
     style: Style,
@@ -319,13 +319,13 @@ impl Input {
     }
 
     /// Where the next bytes belong; never empty while a request or payload is incomplete.
-    pub fn room(&mut self) -> &mut [u8] {
+    pub fn space(&mut self) -> &mut [u8] {
         if !matches!(self.taking, Taking::Payload(..)) {
             if self.start == self.end {
                 (self.start, self.end) = (0, 0);
             }
             // The rest of a small request may need more than this: then the next call renews again.
-            if self.buffer.len() - self.end < ROOM_MIN {
+            if self.buffer.len() - self.end < SPACE_MIN {
                 self.renew();
             }
         }
@@ -350,7 +350,7 @@ impl Input {
         self.buffer_bytes = BUFFER_LOW;
     }
 
-    /// `count` bytes were put into [`Input::room`].
+    /// `count` bytes were put into [`Input::space`].
     pub fn filled(&mut self, count: usize) {
         match &mut self.taking {
             Taking::Payload(_, filled) => *filled += count,

@@ -341,13 +341,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         if self.closing || matches!(stop, Stop::Full) {
             return Ok(progress);
         }
-        let mut room = ReadBuf::new(self.input.room());
-        match Pin::new(&mut *self.io).poll_read(context, &mut room) {
+        let mut space = ReadBuf::new(self.input.space());
+        match Pin::new(&mut *self.io).poll_read(context, &mut space) {
             Poll::Pending => return Ok(progress),
             Poll::Ready(Err(error)) => return Err(self.lost(&error)),
             Poll::Ready(Ok(())) => {}
         }
-        let count = room.filled().len();
+        let count = space.filled().len();
         if count == 0 {
             self.closing = true;
             self.guard.leave();

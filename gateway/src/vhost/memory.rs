@@ -83,8 +83,8 @@ impl Ram {
     /// Copies what the guest has.
     pub(super) fn read(&self, mut guest: u64, mut into: &mut [u8]) -> Result<(), Outside> {
         while !into.is_empty() {
-            let (mapped, at, room) = self.place(guest)?;
-            let (now, later) = into.split_at_mut(room.min(into.len()));
+            let (mapped, at, space) = self.place(guest)?;
+            let (now, later) = into.split_at_mut(space.min(into.len()));
             mapped.read(at, now).map_err(|_| Outside)?;
             guest = guest.wrapping_add(now.len() as u64);
             into = later;
@@ -95,8 +95,8 @@ impl Ram {
     /// Gives the guest these bytes.
     pub(super) fn write(&self, mut guest: u64, mut from: &[u8]) -> Result<(), Outside> {
         while !from.is_empty() {
-            let (mapped, at, room) = self.place(guest)?;
-            let (now, later) = from.split_at(room.min(from.len()));
+            let (mapped, at, space) = self.place(guest)?;
+            let (now, later) = from.split_at(space.min(from.len()));
             mapped.write(at, now).map_err(|_| Outside)?;
             guest = guest.wrapping_add(now.len() as u64);
             from = later;

@@ -87,10 +87,10 @@ impl Asked {
         let offset = u64::from_le_bytes(sector).saturating_mul(SECTOR);
         let is_inside = |range: &Range| range.offset.checked_add(range.length).is_some_and(|end| end <= size);
         let data = total(&chain.asked) - HEADER_BYTES as u64;
-        let room = total(&chain.answer).checked_sub(1).ok_or(Outside)?;
+        let space = total(&chain.answer).checked_sub(1).ok_or(Outside)?;
         Ok(match u32::from_le_bytes([k0, k1, k2, k3]) {
-            0 if room <= DATA_BYTES_MAX && is_inside(&Range { offset, length: room }) => {
-                Ok(Self::Read(Range { offset, length: room }))
+            0 if space <= DATA_BYTES_MAX && is_inside(&Range { offset, length: space }) => {
+                Ok(Self::Read(Range { offset, length: space }))
             }
             1 if data <= DATA_BYTES_MAX && is_inside(&Range { offset, length: data }) => {
                 let mut buffer = pool.get(data as usize);
@@ -131,16 +131,16 @@ pub(super) fn identity(key: &str) -> Buf {
 /// Gives the guest what it has read, and how it went. Answers how many bytes were written.
 pub(super) fn answer(ram: &Ram, chain: &Chain, status: Status, data: &[ReadPiece]) -> Result<u32, Outside> {
     const ZEROES: [u8; 4096] = [0; 4096];
-    let mut room =
-        Room { ram, pieces: &chain.answer, done: 0, left: total(&chain.answer).checked_sub(1).ok_or(Outside)? };
+    let mut space =
+        Output { ram, pieces: &chain.answer, done: 0, left: total(&chain.answer).checked_sub(1).ok_or(Outside)? };
     let mut written = 0;
     for piece in data {
         written += match piece {
-            ReadPiece::Data(bytes) => room.write(bytes)?,
+            ReadPiece::Data(bytes) => space.write(bytes)?,
             ReadPiece::Hole(length) => {
                 let mut left = *length;
-                while left > 0 && room.left > 0 {
-                    left -= room.write(&ZEROES[..ZEROES.len().min(left as usize)])?;
+                while left > 0 && space.left > 0 {
+                    left -= space.write(&ZEROES[..ZEROES.len().min(left as usize)])?;
                 }
                 length - left
             }
@@ -152,7 +152,7 @@ pub(super) fn answer(ram: &Ram, chain: &Chain, status: Status, data: &[ReadPiece
 }
 
 /// Where data of an answer goes.
-struct Room<'a> {
+struct Output<'a> {
     ram: &'a Ram,
     pieces: &'a [Piece],
     /// Of the first piece.
@@ -160,8 +160,8 @@ struct Room<'a> {
     left: u64,
 }
 
-impl Room<'_> {
-    /// Answers how much of it had room.
+impl Output<'_> {
+    /// Answers how much of it had space.
     fn write(&mut self, mut from: &[u8]) -> Result<u64, Outside> {
         let before = self.left;
         while !from.is_empty() && self.left > 0 {

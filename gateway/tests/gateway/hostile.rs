@@ -126,10 +126,10 @@ proptest! {
             if rest.is_empty() {
                 break;
             }
-            let room = input.room();
-            prop_assert!(!room.is_empty());
-            let count = room.len().min(rest.len()).min(*cuts.next().expect("endless"));
-            room[..count].copy_from_slice(&rest[..count]);
+            let space = input.space();
+            prop_assert!(!space.is_empty());
+            let count = space.len().min(rest.len()).min(*cuts.next().expect("endless"));
+            space[..count].copy_from_slice(&rest[..count]);
             input.filled(count);
             rest = &rest[count..];
         }

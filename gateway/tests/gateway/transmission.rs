@@ -447,7 +447,7 @@ async fn a_volume_that_has_moved_ends_the_connection_without_an_answer() {
 }
 
 #[tokio::test]
-async fn errors_come_with_words_where_the_style_has_room() {
+async fn errors_come_with_words_where_the_style_has_space() {
     for style in CHUNKED {
         let mut client = World::new().connect(style).await;
         let reply = client.call(request(command::READ, 0, SIZE, 512)).await.expect("a reply");

@@ -124,7 +124,7 @@ impl Faults {
     }
 
     /// Refuses to use new space while there is none.
-    pub(crate) fn room(&self) -> io::Result<()> {
+    pub(crate) fn space(&self) -> io::Result<()> {
         if self.watch.control().borrow().full { Err(io::Error::from_raw_os_error(libc::ENOSPC)) } else { Ok(()) }
     }
 

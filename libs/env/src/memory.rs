@@ -184,7 +184,7 @@ impl MemoryDisk {
         self.shared.state.lock().reports_write_through = is_write_through;
     }
 
-    /// Writes at `from` and behind it find no room (ENOSPC) until [`MemoryDisk::heal`], as in a file of a full file system.
+    /// Writes at `from` and behind it find no space (ENOSPC) until [`MemoryDisk::heal`], as in a file of a full file system.
     pub fn fill_from(&self, from: u64) {
         self.shared.state.lock().plans.full_from = Some(from);
     }

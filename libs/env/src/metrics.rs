@@ -260,8 +260,8 @@ mod tests {
         assert_eq!((before.mean(), before.percentile(99)), (100, 127));
         assert_eq!(all.since(&before).count(), 12);
         assert_eq!(Distribution::default().percentile(50), 0);
-        let told_wrong = Distribution { counts: vec![u64::MAX; 99], sum: u64::MAX };
-        assert_eq!((told_wrong.count(), told_wrong.percentile(99)), (u64::MAX, 0));
+        let invalid = Distribution { counts: vec![u64::MAX; 99], sum: u64::MAX };
+        assert_eq!((invalid.count(), invalid.percentile(99)), (u64::MAX, 0));
     }
 
     #[test]

@@ -171,7 +171,7 @@ impl Stream {
         self.descriptor().is_none_or(|descriptor| purpose.may_keep(descriptor))
     }
 
-    /// Waits until there may be room to write.
+    /// Waits until there may be space to write.
     ///
     /// # Errors
     /// When the runtime shuts down.

@@ -246,7 +246,7 @@ impl Ring {
         self.backlog.extend(self.taken.drain(..));
     }
 
-    /// Hands the backlog to the kernel as far as there is room; says whether anything was handed over.
+    /// Hands the backlog to the kernel as far as there is space; says whether anything was handed over.
     fn submit(&mut self) -> bool {
         while self.in_flight < IN_FLIGHT_MAX as usize {
             let Some(request) = self.backlog.pop_front() else { break };

@@ -10,7 +10,7 @@ pub enum ErrorKind {
     NotFound,
     /// What should be made exists already. Choose another name.
     Exists,
-    /// No room left. Free or add space; nothing was lost.
+    /// No space left. Free or add space; nothing was lost.
     NoSpace,
     /// A part that is needed is offline (node down, too few shards). Retry: it may come back.
     Unavailable,

@@ -31,7 +31,7 @@ pub enum NodeError {
     /// The device does not know the set, the segment or the shard.
     #[error("not on this device")]
     NotFound,
-    /// No room on the device; nothing was changed.
+    /// No space on the device; nothing was changed.
     #[error("the device is full")]
     NoSpace,
     /// The shard write belongs to an older map.
@@ -65,7 +65,7 @@ impl NodeError {
     }
 }
 
-/// Which room of a device a write may take (docs/design/space.md#the-device-reserve).
+/// Which space of a device a write may take (docs/design/space.md#the-device-reserve).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpaceClass {
     /// What is free beyond the reserve: for all that can wait.
@@ -78,7 +78,7 @@ pub enum SpaceClass {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendMode {
     /// Which space it may take.
-    pub room: SpaceClass,
+    pub space: SpaceClass,
     /// The node should flush before it answers. A disk without a volatile cache always does.
     pub flush: bool,
 }
@@ -101,7 +101,7 @@ pub enum Priority {
     Low,
 }
 
-/// Least room that is worth telling of: more than any single write asks for.
+/// Least space that is worth telling of: more than any single write asks for.
 const AVAILABLE_BYTES_MIN: u64 = 16 << 20;
 
 /// The part of a device that [`SpaceClass::Free`] leaves alone: 1/32, at least 32 MiB and at most 1 GiB, but never more than 1/8.
@@ -110,18 +110,18 @@ pub fn reserve_bytes(capacity: u64) -> u64 {
     (capacity / 32).clamp(32 << 20, 1 << 30).min(capacity / 8)
 }
 
-/// What must be free of a device before new data finds room there.
+/// What must be free of a device before new data finds space there.
 fn free_bytes_min(capacity: u64) -> u64 {
     let reserve = reserve_bytes(capacity);
     reserve + reserve.min(AVAILABLE_BYTES_MIN)
 }
 
-/// Whether new data finds room on a device that has so many bytes, of them so many used.
+/// Whether new data finds space on a device that has so many bytes, of them so many used.
 pub fn has_space(capacity: u64, used: u64) -> bool {
     capacity.saturating_sub(used) >= free_bytes_min(capacity)
 }
 
-/// For how much new data there is room on such a device.
+/// For how much new data there is space on such a device.
 pub fn available_bytes(capacity: u64, used: u64) -> u64 {
     capacity.saturating_sub(used).saturating_sub(free_bytes_min(capacity))
 }
@@ -161,8 +161,8 @@ pub struct PutShard {
     pub hash: [u8; 32],
     /// The bytes, concatenated; total a multiple of 4096. Pieces are aligned to 4096 in memory and length.
     pub data: Vec<Buf>,
-    /// Which room it may take.
-    pub room: SpaceClass,
+    /// Which space it may take.
+    pub space: SpaceClass,
 }
 
 /// Asks whether a shard is at its place (P11).
@@ -213,13 +213,13 @@ pub struct DeviceStatus {
 }
 
 impl DeviceStatus {
-    /// Whether new data finds room.
+    /// Whether new data finds space.
     pub fn has_space(&self) -> bool {
         has_space(self.capacity, self.used)
     }
 
-    /// How much room is needed: 0 as long as there is plenty, 1 where the reserve begins (docs/design/space.md#pressure).
-    pub fn need(&self) -> f64 {
+    /// How much space is needed: 0 as long as there is plenty, 1 where the reserve begins (docs/design/space.md#pressure).
+    pub fn shortage(&self) -> f64 {
         let plenty = (self.capacity / 64).max(32 << 20).min(self.capacity / 8).max(1);
         let left = self.free().saturating_sub(reserve_bytes(self.capacity));
         1.0 - (left as f64 / plenty as f64).min(1.0)
@@ -230,11 +230,11 @@ impl DeviceStatus {
         self.free().saturating_sub(self.capacity / 18).min(available_bytes(self.capacity, self.used))
     }
 
-    /// How hard cleaning must work: 0 while 1/50 of the device is spare, 1 when nothing is. Never less than [`Self::need`].
+    /// How hard cleaning must work: 0 while 1/50 of the device is spare, 1 when nothing is. Never less than [`Self::shortage`].
     pub fn pressure(&self) -> f64 {
         // A small device needs more, for the copies of a pass.
         let ample = (self.capacity / 50).max(24 << 20).min(self.capacity / 25).max(1);
-        (1.0 - self.spare_bytes() as f64 / ample as f64).max(self.need())
+        (1.0 - self.spare_bytes() as f64 / ample as f64).max(self.shortage())
     }
 
     /// Bytes that copies may take: a quarter of the reserve stays for those who cannot wait.
@@ -247,7 +247,7 @@ impl DeviceStatus {
         self.capacity.saturating_sub(self.used)
     }
 
-    /// Whether a shard of so many bytes finds room without the reserve.
+    /// Whether a shard of so many bytes finds space without the reserve.
     #[must_use]
     pub fn takes(&self, bytes: u64) -> bool {
         // The node adds a header.
@@ -266,14 +266,14 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Appends at `offset` to the member's replica of `segment`, which is made by its first append. Answers the
     /// *contiguous* length completed on the device (P4), which may be less than `offset` + data when an earlier append is
     /// still running, and more when later ones are done. Offset and length are multiples of the sector. `NoSpace`: the same bytes may
-    /// be sent again, for other room, and whatever was sent behind them is refused or waits for them.
+    /// be sent again, for other space, and whatever was sent behind them is refused or waits for them.
     fn append(
         &self,
         member: MemberRef,
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> NodeResult<u64>;
 
     /// The same, possibly followed by a flush (docs/design/writes.md#commits). Only the answer tells whether there was one.
@@ -285,7 +285,7 @@ pub trait NodeApi: Send + Sync + 'static {
         data: Buf,
         mode: AppendMode,
     ) -> NodeResult<Appended> {
-        unflushed(self.append(member, segment, offset, data, mode.room))
+        unflushed(self.append(member, segment, offset, data, mode.space))
     }
 
     /// One device flush that begins after everything named is complete (P4). Concurrent requests share the *next* flush.
@@ -381,7 +381,7 @@ pub trait NodeApi: Send + Sync + 'static {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> NodeResult<u64>;
 
     /// The same, possibly followed by a flush, as in [`NodeApi::append_with`].
@@ -394,7 +394,7 @@ pub trait NodeApi: Send + Sync + 'static {
         data: Vec<Buf>,
         mode: AppendMode,
     ) -> NodeResult<Appended> {
-        unflushed(self.append_shard(device, incarnation, shard, offset, data, mode.room))
+        unflushed(self.append_shard(device, incarnation, shard, offset, data, mode.space))
     }
 
     /// Turns an open shard of exactly `bytes` bytes into a sealed one; flushed when answered. Repeats are no-ops.

@@ -98,11 +98,11 @@ impl Incoming {
     }
 
     /// Where the next bytes go; empty when all are there.
-    pub(crate) fn room(&mut self) -> &mut [u8] {
+    pub(crate) fn space(&mut self) -> &mut [u8] {
         &mut self.current[self.at..]
     }
 
-    /// `count` bytes were put into [`Incoming::room`].
+    /// `count` bytes were put into [`Incoming::space`].
     pub(crate) fn filled(&mut self, count: usize) {
         self.at += count;
         self.left = self.left.saturating_sub(count);
@@ -117,9 +117,9 @@ impl Incoming {
     pub(crate) fn copy_from(&mut self, bytes: &[u8]) -> usize {
         let mut taken = 0;
         while taken < bytes.len() && self.left > 0 {
-            let room = self.room();
-            let count = room.len().min(bytes.len() - taken);
-            room[..count].copy_from_slice(&bytes[taken..taken + count]);
+            let space = self.space();
+            let count = space.len().min(bytes.len() - taken);
+            space[..count].copy_from_slice(&bytes[taken..taken + count]);
             self.filled(count);
             taken += count;
         }

@@ -42,7 +42,7 @@ const AHEAD_BYTES: usize = 256 << 10;
 
 /// Bytes that a connection moves in each direction before other tasks run: 0.1 to 0.2 ms with TLS. A fast peer would otherwise
 /// occupy the worker for a whole shard. A payload of 256 KiB fits together with its head.
-const TURN_BYTES: usize = 260 << 10;
+const SLICE_BYTES: usize = 260 << 10;
 
 /// How long the end of a stream may take to be sent.
 const SHUTDOWN_FOR: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ const SHUTDOWN_FOR: Duration = Duration::from_secs(1);
 /// A stream as the frames see it.
 pub(crate) struct Transport {
     pipe: Pipe,
-    turn: Turn,
+    slice: Slice,
     coalescer: Coalescer,
     /// Bytes may remain in TLS after they left the output.
     unflushed: bool,
@@ -58,15 +58,15 @@ pub(crate) struct Transport {
 }
 
 /// What is left of one poll of the connection's task.
-struct Turn {
+struct Slice {
     send_bytes: usize,
     receive_bytes: usize,
     /// The stream had nothing more to read, and wakes the task when it has.
     is_drained: bool,
 }
 
-impl Turn {
-    const FULL: Self = Self { send_bytes: TURN_BYTES, receive_bytes: TURN_BYTES, is_drained: false };
+impl Slice {
+    const FULL: Self = Self { send_bytes: SLICE_BYTES, receive_bytes: SLICE_BYTES, is_drained: false };
 }
 
 /// Whether a turn with `bytes_left` is over. The task is then woken after the others have run.
@@ -160,14 +160,14 @@ impl Transport {
     }
 
     fn new(pipe: Pipe) -> Self {
-        Self { pipe, turn: Turn::FULL, coalescer: Coalescer::default(), unflushed: false, credentials: None }
+        Self { pipe, slice: Slice::FULL, coalescer: Coalescer::default(), unflushed: false, credentials: None }
     }
 
     fn tls(mut stream: TlsStream<ReadAhead>, credentials: Credentials) -> Self {
         // One system call for a turn; the default is one for every 64 KiB.
         match &mut stream {
-            TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(TURN_BYTES)),
-            TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(TURN_BYTES)),
+            TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(SLICE_BYTES)),
+            TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(SLICE_BYTES)),
         }
         Self { credentials: Some(credentials), ..Self::new(Pipe::Tls(Box::new(stream))) }
     }
@@ -178,8 +178,8 @@ impl Transport {
     }
 
     /// Must be called in each poll of the owner's task, before anything is sent or received.
-    pub(crate) fn begin_turn(&mut self) {
-        self.turn = Turn::FULL;
+    pub(crate) fn begin_slice(&mut self) {
+        self.slice = Slice::FULL;
     }
 
     pub(crate) fn stream_mut(&mut self) -> &mut Stream {
@@ -234,18 +234,18 @@ impl Transport {
         let mut progress = false;
         while !output.is_empty() {
             if self.coalescer.poll_ready(context, output.bytes(), expects_more).is_pending()
-                || is_over(context, self.turn.send_bytes)
+                || is_over(context, self.slice.send_bytes)
             {
                 return Ok(progress);
             }
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let count = output.slices(&mut slices, self.turn.send_bytes);
+            let count = output.slices(&mut slices, self.slice.send_bytes);
             match self.pipe.io().poll_write_vectored(context, &slices[..count])? {
                 Poll::Pending => return Ok(progress),
                 Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(sent) => {
                     output.advance(sent);
-                    self.turn.send_bytes = self.turn.send_bytes.saturating_sub(sent);
+                    self.slice.send_bytes = self.slice.send_bytes.saturating_sub(sent);
                     (self.unflushed, progress) = (true, true);
                 }
             }
@@ -259,23 +259,23 @@ impl Transport {
 
     /// Reads once into `input`: bytes read, 0 at the end.
     pub(crate) fn poll_receive(&mut self, context: &mut Context<'_>, input: &mut Input) -> Poll<io::Result<usize>> {
-        if self.turn.is_drained || is_over(context, self.turn.receive_bytes) {
+        if self.slice.is_drained || is_over(context, self.slice.receive_bytes) {
             return Poll::Pending;
         }
-        let mut room = ReadBuf::new(input.room());
-        let read = self.pipe.io().poll_read(context, &mut room);
-        self.turn.is_drained = read.is_pending();
+        let mut space = ReadBuf::new(input.space());
+        let read = self.pipe.io().poll_read(context, &mut space);
+        self.slice.is_drained = read.is_pending();
         ready!(read)?;
-        let count = room.filled().len();
+        let count = space.filled().len();
         input.filled(count);
-        self.turn.receive_bytes = self.turn.receive_bytes.saturating_sub(count);
+        self.slice.receive_bytes = self.slice.receive_bytes.saturating_sub(count);
         Poll::Ready(Ok(count))
     }
 
     /// Sends everything. For the handshake; connections at work interleave it with reading.
     pub(crate) async fn send_all(&mut self, output: &mut Output) -> io::Result<()> {
         poll_fn(|context| {
-            self.begin_turn();
+            self.begin_slice();
             self.send(context, output, false)?;
             if output.is_empty() && self.is_flushed() { Poll::Ready(Ok(())) } else { Poll::Pending }
         })
@@ -285,7 +285,7 @@ impl Transport {
     /// Waits for bytes and reads them into `input`; 0 at the end. For the handshake.
     pub(crate) async fn receive(&mut self, input: &mut Input) -> io::Result<usize> {
         poll_fn(|context| {
-            self.begin_turn();
+            self.begin_slice();
             self.poll_receive(context, input)
         })
         .await
@@ -328,9 +328,9 @@ impl AsyncRead for ReadAhead {
         let this = &mut *self;
         let mut buffer = this.buffer.take().unwrap_or_else(|| this.pool.get(AHEAD_BYTES));
         if this.start == this.end {
-            let mut room = ReadBuf::new(&mut buffer);
-            ready!(Pin::new(&mut this.stream).poll_read(context, &mut room))?;
-            (this.start, this.end) = (0, room.filled().len());
+            let mut space = ReadBuf::new(&mut buffer);
+            ready!(Pin::new(&mut this.stream).poll_read(context, &mut space))?;
+            (this.start, this.end) = (0, space.filled().len());
         }
         let count = into.remaining().min(this.end - this.start);
         into.put_slice(&buffer[this.start..this.start + count]);
@@ -376,11 +376,11 @@ mod tests {
 
     #[test]
     fn a_connection_that_could_go_on_for_long_lets_others_have_their_turn() {
-        let (ours, theirs) = Stream::memory_pair(8 * TURN_BYTES);
+        let (ours, theirs) = Stream::memory_pair(8 * SLICE_BYTES);
         let (mut sender, mut receiver) = (Transport::new(Pipe::Plain(ours)), Transport::new(Pipe::Plain(theirs)));
         let mut output = Output::default();
         for _ in 0..4 {
-            assert!(output.push(&Header::of(Kind::Answer), Payload::One(Buf::copied(&vec![7; TURN_BYTES])), |_| {}));
+            assert!(output.push(&Header::of(Kind::Answer), Payload::One(Buf::copied(&vec![7; SLICE_BYTES])), |_| {}));
         }
         let (waker, whole) = (noop_waker(), output.bytes());
         let context = &mut Context::from_waker(&waker);
@@ -388,7 +388,7 @@ mod tests {
         assert!(output.bytes() > 0, "all of it in one turn");
         assert!(matches!(sender.send(context, &mut output, false), Ok(false)));
         while !output.is_empty() {
-            sender.begin_turn();
+            sender.begin_slice();
             assert!(matches!(sender.send(context, &mut output, false), Ok(true)));
         }
         let (mut input, mut taken) = (Input::new(BufPool::new(0, 1 << 20), Bounds::PEERS, false), 0);
@@ -396,6 +396,6 @@ mod tests {
             taken += count;
             while input.next_frame().expect("frames").is_some() {}
         }
-        assert!((TURN_BYTES..whole).contains(&taken), "{taken}");
+        assert!((SLICE_BYTES..whole).contains(&taken), "{taken}");
     }
 }

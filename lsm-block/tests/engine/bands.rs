@@ -105,7 +105,7 @@ fn no_band_is_written_that_would_be_compressed() {
 }
 
 #[test]
-fn a_taker_finds_bands_whichever_two_devices_are_away() {
+fn a_successor_finds_bands_whichever_two_devices_are_offline() {
     in_jumping_time(async |env| {
         for first in 0..5 {
             let rig = rig(&env, rs42());
@@ -121,7 +121,7 @@ async fn write_eight(volume: &Volume, round: u8) {
     futures::future::try_join_all(writes.collect::<Vec<_>>()).await.expect("writes");
 }
 
-/// A volume with one band, of round 2, and the devices without a journal member. Nothing is sealed: bands are all that a taker
+/// A volume with one band, of round 2, and the devices without a journal member. Nothing is sealed: bands are all that a successor
 /// can wait for.
 async fn with_one_band(rig: &Rig) -> (Arc<Volume>, Vec<DeviceId>) {
     let volume = rig.open_tuned(Tuning { delta_bytes_max: 8 << 20, ..tuning() }).await;
@@ -136,17 +136,17 @@ async fn with_one_band(rig: &Rig) -> (Arc<Volume>, Vec<DeviceId>) {
 }
 
 #[test]
-fn a_taker_waits_for_an_acknowledged_band_though_its_row_is_not_whole() {
+fn a_successor_waits_for_an_acknowledged_band_though_its_row_is_not_whole() {
     in_jumping_time(async |env| {
         let rig = rig(&env, rs42());
-        let (volume, away) = with_one_band(&rig).await;
+        let (volume, offline) = with_one_band(&rig).await;
         // A newer version of some of its blocks is not enough.
         volume.write(0, Buf::copied(&[2; BLOCK]), false).await.expect("a write");
         volume.abandon();
-        away.iter().for_each(|&device| rig.store.stop(device));
+        offline.iter().for_each(|&device| rig.store.stop(device));
         let come_back = async {
             env.sleep(Duration::from_secs(5)).await;
-            away.iter().for_each(|&device| rig.store.start(device));
+            offline.iter().for_each(|&device| rig.store.start(device));
         };
         let (volume, ()) = futures::join!(rig.open(), come_back);
         assert!(rig.read_all(&volume).await[..8 * BLOCK] == [2; 8 * BLOCK]);
@@ -154,7 +154,7 @@ fn a_taker_waits_for_an_acknowledged_band_though_its_row_is_not_whole() {
 }
 
 #[test]
-fn a_taker_does_not_wait_for_a_failed_band_whose_blocks_were_written_again() {
+fn a_successor_does_not_wait_for_a_failed_band_whose_blocks_were_written_again() {
     in_jumping_time(async |env| {
         for last in [3, 0] {
             let rig = rig(&env, rs42());

@@ -172,15 +172,15 @@ fn a_guest_that_writes_little_gets_room_for_a_burst_in_a_nearly_full_pool() {
             volume.trim(block * BLOCK_BYTES, BLOCK_BYTES, false).await.expect("a trim");
         }
         volume.checkpoint().await.expect("a checkpoint");
-        let room = rig.store.used() * 100 / 93;
-        rig.store.set_space_limit(room);
+        let space = rig.store.used() * 100 / 93;
+        rig.store.set_space_limit(space);
         // It is never idle.
         for _ in 0..30 {
             write(&volume, 1, 2).await.expect("a write");
             env.sleep(Duration::from_secs(4)).await;
         }
         let used = rig.store.used();
-        assert!(used < room * 89 / 100, "{used} bytes where there is room for {room}");
+        assert!(used < space * 89 / 100, "{used} bytes where there is room for {space}");
     });
 }
 
@@ -233,17 +233,17 @@ fn a_quiet_volume_gives_up_what_is_dead_when_its_pool_is_full() {
         let rig = rig(&env);
         let volume = rig.open_tuned(tuning()).await;
         fill(&volume).await;
-        // Too little of each segment for a pool with room.
+        // Too little of each segment for a pool with space.
         for block in (0..BLOCKS).filter(|block| block % 16 == 0) {
             volume.trim(block * BLOCK_BYTES, BLOCK_BYTES, false).await.expect("a trim");
         }
         volume.checkpoint().await.expect("a checkpoint");
         env.sleep(Duration::from_secs(300)).await;
         assert_eq!(volume.status().counters.copied_blocks, 0, "there is plenty of room");
-        let room = rig.store.used() * 24 / 25;
-        rig.store.set_space_limit(room);
+        let space = rig.store.used() * 24 / 25;
+        rig.store.set_space_limit(space);
         env.sleep(Duration::from_secs(60)).await;
         let used = rig.store.used();
-        assert!(used < room, "{used} bytes where there is room for {room}");
+        assert!(used < space, "{used} bytes where there is room for {space}");
     });
 }

@@ -103,7 +103,7 @@ fn what_is_read_again_is_on_devices_again_and_nothing_else() {
 }
 
 #[test]
-fn reads_wait_for_a_bucket_that_is_away_say_why_and_go_on() {
+fn reads_wait_for_a_bucket_that_is_offline_say_why_and_go_on() {
     in_jumping_time(async |env| {
         let (rig, volume, _) = cold_volume(&env).await;
         rig.store.set_bucket_offline(true);

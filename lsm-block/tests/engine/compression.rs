@@ -1,4 +1,4 @@
-//! Compression: data takes less room, is read as before, and the cleaner knows what is garbage.
+//! Compression: data takes less space, is read as before, and the cleaner knows what is garbage.
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE};
@@ -53,7 +53,7 @@ fn data_that_shrinks_takes_less_room_and_status_says_how_much() {
 }
 
 #[test]
-fn what_is_overwritten_is_garbage_by_the_room_it_took_before_a_checkpoint_has_counted_it() {
+fn what_is_overwritten_is_garbage_by_the_space_it_took_before_a_checkpoint_has_counted_it() {
     in_jumping_time(async |env| {
         let (rig, image) = (rig(&env), image(BLOCK / 8));
         let volume = filled(&rig, Tuning { checkpoint_bytes: u64::MAX, ..Rig::tuning() }, &image).await;

@@ -1,4 +1,4 @@
-//! A full pool is a calm state: guests' writes wait for room or are refused, and everything else goes on.
+//! A full pool is a calm state: guests' writes wait for space or are refused, and everything else goes on.
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE};
@@ -91,7 +91,7 @@ fn a_write_that_waits_goes_on_when_somebody_else_makes_room() {
 }
 
 #[test]
-fn a_write_that_waits_for_room_is_answered_though_the_metadata_is_not() {
+fn a_write_that_waits_for_space_is_answered_though_the_metadata_is_not() {
     in_jumping_time(async |env| {
         let rig = rig(&env);
         let (volume, written) = filled(&rig).await;
@@ -142,7 +142,7 @@ fn large_trims_give_their_room_back_soon_though_nobody_writes() {
 }
 
 #[test]
-fn a_write_that_waits_for_room_shows_before_it_is_refused() {
+fn a_write_that_waits_for_space_shows_before_it_is_refused() {
     in_jumping_time(async |env| {
         let rig = rig(&env);
         let volume = rig.open().await;

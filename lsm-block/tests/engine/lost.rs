@@ -48,7 +48,7 @@ fn what_is_lost_is_seldom_tried_again_and_not_called_lost_when_it_is_back() {
 
 /// Found by simulated clusters (seed 0x164003004).
 #[test]
-fn a_taker_that_was_overtaken_does_not_call_lost_what_its_successor_freed() {
+fn a_successor_that_was_overtaken_does_not_call_lost_what_its_successor_freed() {
     in_jumping_time(async |env| {
         let block = || Buf::copied(&[2; BLOCK_BYTES as usize]);
         for stalled_call in 0.. {
@@ -100,7 +100,7 @@ fn a_former_owner_reports_no_loss_of_what_its_successor_freed() {
 }
 
 #[test]
-fn a_taker_calls_a_volume_lost_only_when_the_register_says_that_it_still_has_it() {
+fn a_successor_calls_a_volume_lost_only_when_the_register_says_that_it_still_has_it() {
     in_jumping_time(async |env| {
         let (rig, volume) = full_volume(&env).await;
         volume.close().await.expect("a clean hand-over");
@@ -111,11 +111,11 @@ fn a_taker_calls_a_volume_lost_only_when_the_register_says_that_it_still_has_it(
         assert_eq!(open().await.map_err(|error| error.kind()), Err(ErrorKind::Corrupt));
 
         rig.store.plan(0, Fault::Stall);
-        let mut taker = open();
-        assert!(env.timeout(Duration::from_secs(1), &mut taker).await.is_none());
+        let mut successor = open();
+        assert!(env.timeout(Duration::from_secs(1), &mut successor).await.is_none());
         rig.registers.set_down(true);
         rig.store.release();
-        assert!(matches!(taker.await, Err(VolumeError::TimedOut)));
+        assert!(matches!(successor.await, Err(VolumeError::TimedOut)));
     });
 }
 
@@ -191,7 +191,7 @@ fn an_owner_is_not_whole_without_unflushed_rows_and_calls_them_lost_when_their_d
 }
 
 #[test]
-fn a_taker_waits_for_rows_on_failed_disks_and_calls_them_lost_when_those_are_given_up() {
+fn a_successor_waits_for_rows_on_failed_disks_and_calls_them_lost_when_those_are_given_up() {
     in_jumping_time(async |env| {
         let (rig, volume, others) = with_open_rows(&env).await;
         volume.flush().await.expect("a flush");
@@ -221,7 +221,7 @@ fn rows_that_went_with_the_power_are_not_called_lost() {
 }
 
 #[test]
-fn a_taker_calls_flushed_rows_lost_whose_hosts_were_replaced() {
+fn a_successor_calls_flushed_rows_lost_whose_hosts_were_replaced() {
     in_jumping_time(async |env| {
         for all_lose_power in [false, true] {
             let (mut rig, volume, others) = with_open_rows(&env).await;
@@ -271,7 +271,7 @@ fn no_take_over_commits_before_the_suspect_mark_is_stored() {
             volume.abandon();
             replace(&rig, &others);
             rig.store.plan(stalled_call, Fault::Stall);
-            // The taker crashes at this call.
+            // The successor crashes at this call.
             let opened = env.timeout(Duration::from_secs(1), Volume::open(rig.config(Rig::tuning()))).await;
             let is_past_the_end = rig.store.planned_faults() > 0;
             drop(opened);

@@ -140,7 +140,7 @@ fn pages_that_are_gone_are_named_and_the_rest_of_the_volume_goes_on() {
         assert_eq!(written.volume.unreadable(0, SIZE).await.expect("it is read"), lost);
         written.assert_reads_all_but(&lost).await;
 
-        // More checkpoints than a root has trees, by owners that know of the loss and by takers that do not.
+        // More checkpoints than a root has trees, by owners that know of the loss and by successors that do not.
         for block in 150..162 {
             written.write(block..block + 1, 4).await;
             match block % 2 {

@@ -123,20 +123,20 @@ fn a_take_over_that_waits_ends_when_another_one_has_begun() {
         drop(volume);
         rig.store.devices().into_iter().for_each(|device| rig.store.stop(device));
         let before = rig.registers.get(VOLUME).expect("a register").generation;
-        let mut taker = Box::pin(Volume::open(rig.config(Rig::tuning())));
+        let mut successor = Box::pin(Volume::open(rig.config(Rig::tuning())));
         while rig.registers.get(VOLUME).expect("a register").generation == before {
-            assert!(futures::poll!(&mut taker).is_pending());
+            assert!(futures::poll!(&mut successor).is_pending());
             xsan_env::yield_now().await;
         }
         let take = rig.registers.change(VOLUME, Generation(0), 0, ChangeToken(7), RegisterChange::Take);
         let newer = take.await.expect("taken by another").generation;
         let ended =
-            tokio::time::timeout(Rig::tuning().io_timeout / 2, taker).await.expect("it ends before it gives up");
+            tokio::time::timeout(Rig::tuning().io_timeout / 2, successor).await.expect("it ends before it gives up");
         assert!(matches!(ended, Err(VolumeError::Fenced(by)) if by == newer));
     });
 }
 
-/// A row may be under way for as long as it likes: its writer must not count it once a taker may have looked for it in vain.
+/// A row may be under way for as long as it likes: its writer must not count it once a successor may have looked for it in vain.
 #[test]
 fn an_old_owner_acknowledges_nothing_that_its_successor_did_not_find() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -215,7 +215,7 @@ fn memory_of_changes_is_bounded_while_no_checkpoint_can_be_registered() {
             }
             Ok::<(), lsm_block::VolumeError>(())
         });
-        let told = async {
+        let reported = async {
             while !matches!(volume.status().health, Health::Waiting { reason, .. } if reason.contains("checkpoint")) {
                 env.sleep(Duration::from_millis(20)).await;
             }
@@ -223,7 +223,7 @@ fn memory_of_changes_is_bounded_while_no_checkpoint_can_be_registered() {
         tokio::select! {
             biased;
             ended = &mut writing => panic!("the writes do not wait: {ended:?}, {:?}", volume.status()),
-            waits = env.timeout(Duration::from_secs(15), told) => assert!(waits.is_some(), "{:?}", volume.status()),
+            waits = env.timeout(Duration::from_secs(15), reported) => assert!(waits.is_some(), "{:?}", volume.status()),
         }
         assert!(volume.status().delta_bytes < most * 8, "{:?}", volume.status());
         rig.registers.set_down(false);
@@ -262,7 +262,7 @@ fn a_checkpoint_that_meets_a_newer_owner_is_the_last_one() {
                 block = (block + 2) % (SIZE / BLOCK_BYTES);
             }
         });
-        let told = async {
+        let reported = async {
             while !matches!(volume.status().health, Health::Waiting { reason, .. } if reason.contains("checkpoint")) {
                 env.sleep(Duration::from_millis(20)).await;
             }
@@ -270,7 +270,7 @@ fn a_checkpoint_that_meets_a_newer_owner_is_the_last_one() {
         tokio::select! {
             biased;
             ended = &mut writing => panic!("the writes do not wait: {ended:?}, {:?}", volume.status()),
-            waits = env.timeout(Duration::from_secs(15), told) => assert!(waits.is_some(), "{:?}", volume.status()),
+            waits = env.timeout(Duration::from_secs(15), reported) => assert!(waits.is_some(), "{:?}", volume.status()),
         }
         rig.registers.set_down(false);
         let register = rig.registers.read(VOLUME).await.expect("a register");
@@ -617,9 +617,9 @@ fn a_place_that_was_not_asked_is_named_though_old_places_have_all_its_shards() {
         let device = rig.store.devices().into_iter().find(|device| !members.contains(device)).expect("six devices");
         rig.store.move_positions_to(device);
         rig.store.stop(device);
-        let away = rig.store.map_epoch();
-        rig.until(volume, |_| volume.lacks(away).is_some()).await;
-        assert_eq!(volume.lacks(away).map(|(_, lacks)| Vec::from_iter(lacks)), Some(vec![device]));
+        let offline = rig.store.map_epoch();
+        rig.until(volume, |_| volume.lacks(offline).is_some()).await;
+        assert_eq!(volume.lacks(offline).map(|(_, lacks)| Vec::from_iter(lacks)), Some(vec![device]));
     });
 }
 

@@ -102,7 +102,7 @@ fn where_room_is_short_a_volume_moves_only_to_where_it_takes_less_of_it() {
         assert_eq!(settled, None, "there is no room for it");
         let checkpoints = volume.status().counters.checkpoints - before;
         assert!(checkpoints < 20, "{checkpoints} checkpoints in an hour for nothing");
-        // With room it goes on by itself.
+        // With space it goes on by itself.
         rig.store.set_space_limit(usize::MAX);
         settle(&rig, &volume).await;
     });

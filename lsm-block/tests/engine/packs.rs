@@ -210,13 +210,13 @@ fn the_runs_of_a_large_index_hide_little_of_what_snapshots_no_longer_need() {
 fn writes_succeed_while_needed_blocks_fill_three_quarters_of_the_pool() {
     in_jumping_time(async |env| {
         let mut world = World::new(&env, 2, Policy::default()).await;
-        let room = 2 * SIZE;
-        world.rig.store.set_space_limit(room as usize);
-        while world.needed_bytes() < room * 3 / 4 {
+        let space = 2 * SIZE;
+        world.rig.store.set_space_limit(space as usize);
+        while world.needed_bytes() < space * 3 / 4 {
             world.overwrite(1600, 98).await;
             world.pin().await;
         }
-        assert!(world.volume.status().counters.write_bytes > 2 * room, "twice the pool was written");
+        assert!(world.volume.status().counters.write_bytes > 2 * space, "twice the pool was written");
         world.check().await;
     });
 }

@@ -21,12 +21,12 @@ fn segments_that_one_more_loss_would_end_are_filled_before_all_others() {
         let segments = rig.store.segments(VOLUME).len();
 
         // All miss their first position. Some have another one on a device that is offline.
-        let away = rig.store.devices()[0];
-        rig.store.stop(away);
+        let offline = rig.store.devices()[0];
+        rig.store.stop(offline);
         rig.store.lose_position(ShardIndex(0));
         rig.until(&volume, |status| !status.unchecked && rig.store.repairs() > segments as u64 / 2).await;
 
-        let has_redundancy = |name: &SegmentName| !rig.store.positions(name.pg)[1..].contains(&Some(away));
+        let has_redundancy = |name: &SegmentName| !rig.store.positions(name.pg)[1..].contains(&Some(offline));
         let mut order: Vec<bool> = rig.store.repaired().iter().map(has_redundancy).collect();
         assert!(order.len() > 10, "only {} were filled", order.len());
         order.dedup();

@@ -40,7 +40,7 @@ fn a_take_over_does_not_wait_for_a_member_that_hangs() {
             let volume = rig.open().await;
             volume.write(0, Buf::copied(&[5; 4096]), false).await.expect("a write");
             volume.abandon();
-            // The first calls of a taker close the members.
+            // The first calls of a successor close the members.
             rig.store.plan(member, Fault::Stall);
             let volume = env.timeout(Duration::from_secs(1), rig.open()).await.expect("it is served");
             assert!(rig.read_all(&volume).await[..4096] == [5; 4096]);
@@ -221,12 +221,12 @@ fn a_volume_whose_reads_wait_says_so() {
         let stopped = &rig.store.devices()[..3];
         stopped.iter().for_each(|&device| rig.store.stop(device));
         let reads = join_all([volume.read(0, BLOCK_BYTES), volume.read(BLOCK_BYTES, BLOCK_BYTES)]);
-        let told = async {
+        let reported = async {
             let says = |reason: &str| reason.contains("2 reads wait: only 3 of the 4 required shards are reachable");
             rig.until(&volume, |status| matches!(&status.health, Health::Waiting { reason, .. } if says(reason))).await;
             rig.store.start(stopped[0]);
         };
-        let (read, ()) = futures::join!(reads, told);
+        let (read, ()) = futures::join!(reads, reported);
         assert!(read.iter().all(Result::is_ok), "{read:?}");
         rig.until(&volume, |status| status.health == Health::Serving).await;
     });

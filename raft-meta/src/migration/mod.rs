@@ -24,7 +24,7 @@ impl MetaState {
             }
             Command::PlanMove { pool, holes_allowed } => return self.plan_move(pool, holes_allowed),
             Command::RedirectMove { pool } => return self.redirect_move(pool),
-            Command::TurnBack { pool } => return self.turn_back(pool),
+            Command::RevertMove { pool } => return self.revert(pool),
             Command::Divert { pool, ref from, ref to } => return self.divert(pool, from, to),
             Command::FinishMove { pool } => return self.end_move(pool, true),
             Command::CancelMove { pool } => return self.end_move(pool, false),

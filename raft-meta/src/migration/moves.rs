@@ -5,18 +5,18 @@
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format::TURN_BACK_SINCE;
+use crate::format::REVERT_SINCE;
 use crate::moves::Rebalance;
 use crate::state::{MetaState, NodeState, Pool};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_placement::{DeviceState, PgTable, assign_with_returns, divert, redirect, turn_back};
+use xsan_placement::{DeviceState, PgTable, assign_with_returns, divert, redirect, revert};
 use xsan_types::{DeviceId, PoolId};
 
 /// Tables that a pool remembers while it moves: whoever looks for a shard may have to ask that many devices.
 const REDIRECTS_MAX: usize = 16;
-/// With more tables a move does not turn back. The rest is kept for hosts that die.
-const TURNS_BACK_MAX: usize = 10;
+/// With more tables a move does not revert. The rest is kept for hosts that die.
+const REVERTS_MAX: usize = 10;
 /// With more it is not diverted. The rest is kept for hosts that return.
 const DIVERSIONS_MAX: usize = 8;
 
@@ -28,9 +28,9 @@ impl MetaState {
             |device: &DeviceId| self.devices.get(device).is_some_and(|record| record.state == DeviceState::Out);
         if pool.next.is_none() {
             Some(Command::PlanMove { pool: id, holes_allowed: false })
-        } else if self.version >= TURN_BACK_SINCE && self.turned_back(pool).is_some() {
-            Some(Command::TurnBack { pool: id })
-        } else if self.version >= TURN_BACK_SINCE && self.diverted(pool, &from, &to).is_some() {
+        } else if self.version >= REVERT_SINCE && self.reverted(pool).is_some() {
+            Some(Command::RevertMove { pool: id })
+        } else if self.version >= REVERT_SINCE && self.diverted(pool, &from, &to).is_some() {
             Some(Command::Divert { pool: id, from, to })
         } else {
             pool.places().devices().iter().any(is_out).then_some(Command::RedirectMove { pool: id })
@@ -71,7 +71,7 @@ impl MetaState {
     }
 
     /// The places of a pool that moves, with what returned devices can have back; `None`: that is nothing.
-    pub fn turned_back(&self, pool: &Pool) -> Option<PgTable> {
+    pub fn reverted(&self, pool: &Pool) -> Option<PgTable> {
         let (next, before) = (pool.next.as_ref()?, self.tables_before(pool));
         let is_back = |device: &DeviceId| {
             let record = self.devices.get(device).filter(|record| record.state == DeviceState::In);
@@ -79,16 +79,16 @@ impl MetaState {
         };
         let mut returned = self.former_positions.get(&pool.id)?.clone();
         returned.retain(|device, former| is_back(device) && !former.is_empty());
-        if returned.is_empty() || before.len() > TURNS_BACK_MAX {
+        if returned.is_empty() || before.len() > REVERTS_MAX {
             return None;
         }
         let emptied = self.emptied.get(&pool.id).cloned().unwrap_or_default();
-        Some(turn_back(&self.topology().ok()?, next, &before, &emptied, &returned)).filter(|turned| turned != &**next)
+        Some(revert(&self.topology().ok()?, next, &before, &emptied, &returned)).filter(|turned| turned != &**next)
     }
 
-    pub(super) fn turn_back(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
+    pub(super) fn revert(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
         let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
-        let Some((next, turned)) = pool.next.clone().zip(self.turned_back(pool)) else { return Ok(Outcome::Done) };
+        let Some((next, turned)) = pool.next.clone().zip(self.reverted(pool)) else { return Ok(Outcome::Done) };
         for (device, former) in self.former_positions.get_mut(&id).into_iter().flatten() {
             if turned.positions_of(*device).ne(next.positions_of(*device)) {
                 *former = &*former - &turned.positions_of(*device).collect();

@@ -13,7 +13,7 @@ pub enum OnFull {
     /// They are refused.
     #[default]
     Error,
-    /// They wait until there is room.
+    /// They wait until there is space.
     Wait,
 }
 

@@ -143,13 +143,13 @@ impl<'a> Evidence<'a> {
     fn has_all_copies(&self, volume: &Volume) -> bool {
         let register = volume.register();
         let border = register.checkpoint.map_or(0, |checkpoint| checkpoint.border);
-        let is_whole = |set: &JournalSet| {
+        let is_intact = |set: &JournalSet| {
             let holders = self.of(volume.id).filter(|(_, traces)| traces.sets.contains_key(&set.id));
             holders.count() >= set.members.len()
         };
         self.state.version() >= SAFEGUARDS_SINCE
             && self.unseen.is_empty()
-            && register.set.as_ref().is_some_and(is_whole)
+            && register.set.as_ref().is_some_and(is_intact)
             && self.of(volume.id).all(|(_, traces)| traces.trimmed <= border)
     }
 

@@ -538,15 +538,15 @@ fn a_snapshot_of_version_16_and_its_command_are_read_and_still_written_alike() {
 
 #[test]
 fn a_snapshot_of_version_17_and_its_commands_are_read_and_still_written_alike() {
-    let turn_back = Command::TurnBack { pool: PoolId(1) };
-    let commands = [with_two_pools(), vec![turn_back.clone()], absence_commands()].concat();
+    let revert = Command::RevertMove { pool: PoolId(1) };
+    let commands = [with_two_pools(), vec![revert.clone()], absence_commands()].concat();
     let written = || format::encode_snapshot(&state_after(&commands), commands.len() as u64);
     let bytes = golden("snapshot-v17.bin", written);
     assert!(bytes == written(), "the layout of version 17 has changed: make it version 18");
     assert_eq!(format::decode_snapshot(&bytes).unwrap().0.version(), 17);
-    let written = || format::encode_command(&turn_back);
+    let written = || format::encode_command(&revert);
     let bytes = golden("turn-back-command-v1.bin", written);
-    assert_eq!(format::decode_command(&bytes, 0).unwrap(), turn_back);
+    assert_eq!(format::decode_command(&bytes, 0).unwrap(), revert);
     assert!(bytes == written(), "commands are encoded differently: make a new version");
     let divert = Command::Divert { pool: PoolId(1), from: [device(1)].into(), to: [device(2), device(3)].into() };
     let bytes = golden("divert-command-v1.bin", || format::encode_command(&divert));

@@ -222,7 +222,7 @@ fn a_plan_for_an_older_map_is_refused() {
 #[test]
 fn a_move_that_the_old_commands_began_continues_after_the_upgrade() {
     let mut cluster =
-        Cluster(state_after(&[nodes(7), vec![create_pool("p", "4+2"), Command::TurnBack { pool: POOL }]].concat()));
+        Cluster(state_after(&[nodes(7), vec![create_pool("p", "4+2"), Command::RevertMove { pool: POOL }]].concat()));
     cluster.mark_out(7);
     assert!(cluster.plan([]));
     let relieves = |cluster: &mut Cluster, new| {

@@ -246,11 +246,11 @@ fn a_move_ends_when_every_old_place_has_said_that_it_is_empty() {
     let removed = Command::RemoveDevice { device: device(8) };
     refuse(&mut state, &removed, &MetaError::DeviceInUse(device(8)));
     let map_epoch = state.pools[&PoolId(1)].map_epoch;
-    for (told, place) in (1..).zip(places.iter().copied()) {
+    for (reported, place) in (1..).zip(places.iter().copied()) {
         assert!(state.pools[&PoolId(1)].next.is_some());
         // A device that is not left says nothing of the move, and a repeat nothing new.
         for device in [device(99), place, place] {
-            let ended = told == places.len() && state.pools[&PoolId(1)].next.is_none();
+            let ended = reported == places.len() && state.pools[&PoolId(1)].next.is_none();
             let answer = state.apply(&Command::PlaceEmptied { pool: PoolId(1), map_epoch, device });
             assert_eq!(answer.is_ok(), !ended);
         }
@@ -383,7 +383,7 @@ fn limits_hold_until_they_are_taken_back_or_what_they_are_of_is_gone() {
 }
 
 #[test]
-fn devices_that_are_set_aside_are_taken_in_again_unless_somebody_said_otherwise() {
+fn devices_that_are_marked_out_are_taken_in_again_unless_somebody_said_otherwise() {
     let (node, down) = (NodeId(7), NodeState::Down);
     let mut state = state_after(&nodes(7));
     state.apply(&create_pool("p", "4+2")).unwrap();
@@ -427,7 +427,7 @@ fn take_the_seventh_in(state: &mut MetaState) -> PgTable {
 }
 
 #[test]
-fn a_device_that_was_set_aside_gets_its_former_positions_back() {
+fn a_device_that_was_marked_out_gets_its_former_positions_back() {
     let (mut state, before) = rebuilt_without_the_seventh(&[Command::RememberPositions]);
     assert!(state.has_former_positions(PoolId(1), device(7)));
     assert_eq!(take_the_seventh_in(&mut state), before);
@@ -438,16 +438,16 @@ fn a_device_that_was_set_aside_gets_its_former_positions_back() {
 }
 
 #[test]
-fn a_rebuild_turns_back_when_its_device_returns_but_not_without_end() {
+fn a_rebuild_reverts_when_its_device_returns_but_not_without_end() {
     let pool = PoolId(1);
-    let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::TurnBack { pool }]].concat());
+    let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::RevertMove { pool }]].concat());
     let before = state.pools[&pool].places().clone();
     let mut go_and_return = |plan: Command| {
         state.apply(&Command::AutoOut { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
         state.apply(&plan).unwrap();
-        assert_eq!(state.turned_back(&state.pools[&pool]), None, "it is away");
+        assert_eq!(state.reverted(&state.pools[&pool]), None, "it is away");
         state.apply(&Command::SetDeviceState { device: device(7), state: DeviceState::In }).unwrap();
-        state.apply(&Command::TurnBack { pool }).unwrap();
+        state.apply(&Command::RevertMove { pool }).unwrap();
         state.check().unwrap();
         state.clone()
     };
@@ -463,7 +463,7 @@ fn a_rebuild_turns_back_when_its_device_returns_but_not_without_end() {
 #[test]
 fn what_is_on_its_way_to_a_full_device_goes_to_a_new_one_which_gets_its_share_afterwards() {
     let (pool, full, new) = (PoolId(1), device(1), device(8));
-    let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::TurnBack { pool }]].concat());
+    let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::RevertMove { pool }]].concat());
     let positions =
         |state: &MetaState, device| state.pools[&pool].places().positions_of(device).collect::<BTreeSet<_>>();
     let own = positions(&state, full);
@@ -482,7 +482,7 @@ fn what_is_on_its_way_to_a_full_device_goes_to_a_new_one_which_gets_its_share_af
 #[test]
 fn a_move_is_diverted_eight_times_at_most() {
     let pool = PoolId(1);
-    let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::TurnBack { pool }]].concat());
+    let mut state = state_after(&[&nodes(7)[..], &[create_pool("p", "4+2"), Command::RevertMove { pool }]].concat());
     state.apply(&Command::AutoOut { devices: [device(7)].into(), epoch: state.epoch }).unwrap();
     state.apply(&Command::PlanMove { pool, holes_allowed: false }).unwrap();
     let mut relieves = |new| {

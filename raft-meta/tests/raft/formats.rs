@@ -408,7 +408,7 @@ fn a_snapshot_of_version_16_is_read_and_still_written_alike() {
 #[test]
 fn a_snapshot_of_version_17_is_read_and_still_written_alike() {
     let mut machine = machine_with_compression();
-    Arc::make_mut(&mut machine.state).apply(&Command::TurnBack { pool: PoolId(1) }).unwrap();
+    Arc::make_mut(&mut machine.state).apply(&Command::RevertMove { pool: PoolId(1) }).unwrap();
     let bytes = golden("raft-snapshot-v17.bin", || encode_raft_snapshot(&machine));
     assert_eq!(decode_raft_snapshot(&bytes).unwrap(), machine);
     assert!(bytes == encode_raft_snapshot(&machine), "the layout of version 17 has changed: make it version 18");

@@ -11,7 +11,7 @@ const VOLUME: VolumeId = VolumeId(1);
 
 /// What clients were told.
 #[derive(Default)]
-struct Told {
+struct Reported {
     /// Versions of the register, each the outcome of one change.
     versions: BTreeSet<u64>,
     /// Changes of which nobody knows the outcome.
@@ -34,14 +34,14 @@ pub struct Report {
 #[derive(Clone)]
 struct Life {
     world: World,
-    told: Arc<Mutex<Told>>,
+    reported: Arc<Mutex<Reported>>,
     reads: Arc<Mutex<u64>>,
 }
 
 /// Runs a life; what went wrong otherwise.
 pub fn live(setup: Setup) -> Result<Report, String> {
     let world = World::new(setup);
-    let life = Life { world: world.clone(), told: Arc::default(), reads: Arc::default() };
+    let life = Life { world: world.clone(), reported: Arc::default(), reads: Arc::default() };
     let (main, watch) = (life.clone(), world.clone());
     let result = world.executor.run(
         async move {
@@ -143,7 +143,7 @@ impl Life {
     }
 
     fn newest(&self) -> u64 {
-        self.told.lock().unwrap().versions.last().copied().unwrap_or(0)
+        self.reported.lock().unwrap().versions.last().copied().unwrap_or(0)
     }
 
     /// Answers whether it was acknowledged. Each change counts the register's version up by one, so that a lost or a repeated one
@@ -152,9 +152,9 @@ impl Life {
         let Some(group) = self.world.group(at) else { return false };
         let before = self.newest();
         let token = {
-            let mut told = self.told.lock().unwrap();
-            told.next += 1;
-            ChangeToken(u128::from(told.next))
+            let mut reported = self.reported.lock().unwrap();
+            reported.next += 1;
+            ChangeToken(u128::from(reported.next))
         };
         let (generation, change) = (Generation(0), RegisterChange::Take);
         let outcome =
@@ -164,12 +164,12 @@ impl Life {
                 if register.version <= before {
                     self.world.broken(format!("version {} after {before} was acknowledged", register.version));
                 }
-                if !self.told.lock().unwrap().versions.insert(register.version) {
+                if !self.reported.lock().unwrap().versions.insert(register.version) {
                     self.world.broken(format!("version {} was acknowledged twice", register.version));
                 }
                 return true;
             }
-            Err(MetaError::NoAnswer | MetaError::Closed) => self.told.lock().unwrap().unknown += 1,
+            Err(MetaError::NoAnswer | MetaError::Closed) => self.reported.lock().unwrap().unknown += 1,
             other => self.world.broken(format!("a change was answered {other:?}")),
         }
         false
@@ -178,13 +178,13 @@ impl Life {
     async fn create_volume(&self, at: usize, client: u64) {
         let Some(group) = self.world.group(at) else { return };
         let name = {
-            let mut told = self.told.lock().unwrap();
-            told.next += 1;
-            format!("c{client}-{}", told.next)
+            let mut reported = self.reported.lock().unwrap();
+            reported.next += 1;
+            format!("c{client}-{}", reported.next)
         };
         let command = Command::CreateVolume { name: name.parse().unwrap(), pool: PoolId(1), size: 4096, ack: None };
         match group.propose(command).await {
-            Ok(Outcome::Volume(id)) => drop(self.told.lock().unwrap().volumes.insert(name, id)),
+            Ok(Outcome::Volume(id)) => drop(self.reported.lock().unwrap().volumes.insert(name, id)),
             Err(MetaError::NoAnswer | MetaError::Closed) => {}
             // The name was never used before: it was applied twice.
             other => self.world.broken(format!("{name} was answered {other:?}")),
@@ -194,8 +194,8 @@ impl Life {
     async fn read(&self, at: usize) {
         let Some(group) = self.world.group(at) else { return };
         let (version, volumes) = {
-            let told = self.told.lock().unwrap();
-            (told.versions.last().copied().unwrap_or(0), told.volumes.clone())
+            let reported = self.reported.lock().unwrap();
+            (reported.versions.last().copied().unwrap_or(0), reported.volumes.clone())
         };
         if self.world.setup.sabotage != Sabotage::ReadWithoutBarrier && group.read_barrier().await.is_err() {
             return;
@@ -354,18 +354,18 @@ impl Life {
     }
 
     fn account(&self, term: u64, index: u64, view: Arc<MetaState>) -> Result<Report, String> {
-        let told = self.told.lock().unwrap();
-        let newest = told.versions.last().copied().unwrap_or(0);
-        if let Some(lost) = missing(&view, newest, &told.volumes) {
+        let reported = self.reported.lock().unwrap();
+        let newest = reported.versions.last().copied().unwrap_or(0);
+        if let Some(lost) = missing(&view, newest, &reported.volumes) {
             return Err(format!("at the end: {lost}"));
         }
         let version = view.volumes.get(&VOLUME).unwrap().register().version;
-        let acknowledged = told.versions.len() as u64;
-        if !(acknowledged..=acknowledged + told.unknown).contains(&version) {
-            return Err(format!("{acknowledged} changes and {} unknown ones made version {version}", told.unknown));
+        let acknowledged = reported.versions.len() as u64;
+        if !(acknowledged..=acknowledged + reported.unknown).contains(&version) {
+            return Err(format!("{acknowledged} changes and {} unknown ones made version {version}", reported.unknown));
         }
         let (reads, trace) = (*self.reads.lock().unwrap(), self.world.executor.trace());
-        Ok(Report { acknowledged, unknown: told.unknown, reads, term, index, trace })
+        Ok(Report { acknowledged, unknown: reported.unknown, reads, term, index, trace })
     }
 }
 

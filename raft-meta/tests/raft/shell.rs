@@ -167,10 +167,10 @@ fn no_failing_operation_loses_what_was_answered() {
                     let disk = MemoryDirectory::default();
                     let Ok(group) = create(&env, &disk).await else { return };
                     disk.fail_nth(nth, at, errno);
-                    let mut told = Vec::new();
+                    let mut reported = Vec::new();
                     for number in 1..=20 {
                         match group.propose(add_node(number)).await {
-                            Ok(Outcome::Node(id)) => told.push((number, id)),
+                            Ok(Outcome::Node(id)) => reported.push((number, id)),
                             // On a full disk the next second may be better.
                             Err(MetaError::NoAnswer) => env.sleep(Duration::from_millis(1500)).await,
                             other => panic!("{other:?}"),
@@ -178,12 +178,12 @@ fn no_failing_operation_loses_what_was_answered() {
                     }
                     // The first operation is an append; a flush that fails stops the replica, whatever the reason.
                     let full = errno == ENOSPC && at == FaultAt::Before && nth == 1;
-                    assert!(!full || told.len() > 15, "a full disk is waited for: {} of 20, {nth}", told.len());
+                    assert!(!full || reported.len() > 15, "a full disk is waited for: {} of 20, {nth}", reported.len());
                     disk.heal();
                     disk.power_off(nth);
                     let again = open(&env, &disk).await.unwrap();
                     let view = again.view();
-                    for (number, id) in told {
+                    for (number, id) in reported {
                         let found = view.node_named(&format!("n{number}")).map(|node| node.id);
                         assert_eq!(found, Some(id), "operation {nth}, {at:?}, {errno}");
                     }

@@ -80,7 +80,7 @@ fn two_voters_never_share_a_host_and_racks_are_spread() {
 }
 
 #[test]
-fn a_node_that_is_away_keeps_its_vote_and_gets_none() {
+fn a_node_that_is_offline_keeps_its_vote_and_gets_none() {
     let mut input = cluster(4, 3);
     input.members[1].standing = Standing::Offline;
     assert_eq!(next_step(&input), None);
@@ -90,7 +90,7 @@ fn a_node_that_is_away_keeps_its_vote_and_gets_none() {
 }
 
 #[test]
-fn a_node_that_was_set_aside_loses_its_vote_if_another_can_take_it() {
+fn a_node_that_was_marked_out_loses_its_vote_if_another_can_take_it() {
     for (hosts, voters, expected) in [(7, 5, &[1, 3, 4, 5, 6][..]), (5, 5, &[1, 2, 3, 4, 5]), (3, 3, &[1, 2, 3])] {
         let mut input = cluster(hosts, voters);
         input.members[1].standing = Standing::Lost;
@@ -214,8 +214,8 @@ fn a_vote_that_is_to_go_waits_for_the_fourth_host() {
 fn the_living_keep_their_votes_before_the_lost() {
     let mut input = cluster(4, 4);
     (input.members[1].standing, input.members[2].standing) = (Standing::Gone, Standing::Leaving);
-    let away = [member(5, "", "h5", Standing::Offline, false), member(6, "", "h6", Standing::Offline, false)];
-    input.members.extend(away);
+    let offline = [member(5, "", "h5", Standing::Offline, false), member(6, "", "h6", Standing::Offline, false)];
+    input.members.extend(offline);
     input.members.remove(3);
     assert_eq!(settle(&mut input), BTreeSet::from([1, 2, 3]));
     input.members.push(member(7, "", "h7", Standing::Good, false));
@@ -268,15 +268,15 @@ fn the_metadata_says_who_stays_who_goes_and_who_is_awaited() {
         let standings: Vec<Standing> = input.members.iter().map(|member| member.standing).collect();
         (standings, input.awaited.iter().map(|domain| domain[2].clone()).collect::<Vec<_>>())
     };
-    let (away, gone, good) = (Standing::Offline, Standing::Gone, Standing::Good);
-    assert_eq!(standings(&machine, 0), (vec![gone, away, gone, good], vec!["h4".to_owned()]));
-    assert_eq!(standings(&machine, 5), (vec![gone, away, gone, away], vec!["h4".to_owned()]));
+    let (offline, gone, good) = (Standing::Offline, Standing::Gone, Standing::Good);
+    assert_eq!(standings(&machine, 0), (vec![gone, offline, gone, good], vec!["h4".to_owned()]));
+    assert_eq!(standings(&machine, 5), (vec![gone, offline, gone, offline], vec!["h4".to_owned()]));
     machine.members.insert(ReplicaId(7), Member { node: NodeId(4), since: 10 });
-    assert_eq!(standings(&machine, 7), (vec![gone, away, gone, good, away], vec![]));
+    assert_eq!(standings(&machine, 7), (vec![gone, offline, gone, good, offline], vec![]));
 }
 
 #[test]
-fn a_silent_replica_on_a_running_node_is_lost_once_its_devices_are_set_aside() {
+fn a_silent_replica_on_a_running_node_is_lost_once_its_devices_are_marked_out() {
     let (mut state, node, device) = (MetaState::new(ClusterId(0xc1), false), NodeId(1), xsan_types::DeviceId(1));
     let [name, host] = ["n1", "h1"].map(|text| text.parse().unwrap());
     state.apply(&Command::AddNode { name, host, rack: None, zone: None }).unwrap();

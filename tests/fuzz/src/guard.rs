@@ -75,13 +75,13 @@ impl BlackBox {
     /// The file cannot be made.
     pub fn new(path: PathBuf) -> std::io::Result<Self> {
         let file = File::create(&path)?;
-        let told = path.clone();
+        let reported = path.clone();
         std::thread::spawn(move || {
             loop {
                 let before = UNDER_WAY.load(Ordering::Relaxed);
                 std::thread::sleep(RUN_FOR);
                 if UNDER_WAY.load(Ordering::Relaxed) == before {
-                    eprintln!("an input runs for {} s and does not end: {}", RUN_FOR.as_secs(), told.display());
+                    eprintln!("an input runs for {} s and does not end: {}", RUN_FOR.as_secs(), reported.display());
                     std::process::exit(1);
                 }
             }

@@ -130,12 +130,12 @@ impl Hunt {
 
     /// What was found and is worth a place in the corpus: accepted, small, each of a new shape.
     pub fn finds(&self) -> impl Iterator<Item = &[u8]> {
-        let mut room = CORPUS_BYTES_MAX.saturating_sub(self.inputs[..self.corpus].iter().map(Vec::len).sum());
+        let mut space = CORPUS_BYTES_MAX.saturating_sub(self.inputs[..self.corpus].iter().map(Vec::len).sum());
         // An empty corpus gets one file, however long.
         let mut is_first = self.corpus == 0;
         let fits = move |input: &&[u8]| {
-            let fits = std::mem::take(&mut is_first) || input.len() <= room;
-            room = room.saturating_sub(input.len());
+            let fits = std::mem::take(&mut is_first) || input.len() <= space;
+            space = space.saturating_sub(input.len());
             fits
         };
         self.accepted.iter().map(|(_, input)| input.as_slice()).take_while(fits)

@@ -60,14 +60,14 @@ impl World {
     }
 
     /// Whether a host says in time that its disk is full.
-    async fn is_told_full(&self, host: &Host) -> bool {
+    async fn is_reported_full(&self, host: &Host) -> bool {
         let Some(running) = host.running() else { return false };
-        let told = async {
+        let reported = async {
             while !NodeReport::of_storage(&running.node).await.devices.iter().any(DeviceReport::is_full) {
                 self.env.sleep(Duration::from_millis(10)).await;
             }
         };
-        self.env.timeout(PLANNED_MAX, told).await.is_some()
+        self.env.timeout(PLANNED_MAX, reported).await.is_some()
     }
 
     fn positions_of(&self, host: &Host) -> BTreeSet<(PoolId, Position)> {
@@ -118,7 +118,7 @@ impl Planner {
         self.becomes_whole("after a host was lost, and then others").await
     }
 
-    /// A host is away for too long, and comes back with its disk. The run fails if `false`.
+    /// A host is offline for too long, and comes back with its disk. The run fails if `false`.
     pub(crate) async fn return_late(&mut self) -> bool {
         let world = self.world.clone();
         if world.shape.rebuild_after.is_none() || self.drained.is_some() {
@@ -134,7 +134,7 @@ impl Planner {
         world.stop_node(gone, false);
         let (positions, shards) = (world.positions_of(gone), gone.storage.shards());
         // By a copy of the dice: seeds that were found before mean what they meant.
-        let has_returned = match self.dice.clone().chance(500) || world.canary == crate::Canary::NeverTurnsBack {
+        let has_returned = match self.dice.clone().chance(500) || world.canary == crate::Canary::NeverReverts {
             true => self.return_to_stuck_rebuild(gone).await,
             false => self.return_after_rebuild(gone).await,
         };
@@ -167,7 +167,7 @@ impl Planner {
         self.comes_about("a host that has returned has no share", || world.is_spread()).await
     }
 
-    /// Waits for the rebuild of a host, and leaves no room on the disk to which most of its data is to go. Answers that one's host.
+    /// Waits for the rebuild of a host, and leaves no space on the disk to which most of its data is to go. Answers that one's host.
     async fn hold_up_rebuild(&mut self, gone: &Host) -> Option<usize> {
         let world = self.world.clone();
         let view = || world.meta.link().view();
@@ -184,7 +184,7 @@ impl Planner {
         Some(full)
     }
 
-    /// `new` has no positions. It is taken in while a rebuild lacks room, and gets what finds none.
+    /// `new` has no positions. It is taken in while a rebuild lacks space, and gets what finds none.
     async fn relieve_stuck_rebuild(&mut self, gone: &Host, new: &Host) -> bool {
         let world = self.world.clone();
         let Some(full) = self.hold_up_rebuild(gone).await.map(|full| &world.hosts[full]) else { return false };
@@ -200,8 +200,8 @@ impl Planner {
         };
         for _ in 0..PLANNED_MAX.as_secs() {
             // A disk is known to be full when a write has failed there.
-            if !can_be_diverted() || !world.is_told_full(full).await {
-                return self.make_room(full).await;
+            if !can_be_diverted() || !world.is_reported_full(full).await {
+                return self.reserve(full).await;
             }
             world.env.sleep(Duration::from_secs(1)).await;
         }
@@ -210,22 +210,22 @@ impl Planner {
     }
 
     /// What guests wrote meanwhile lacks its parts there. Until it has them, fewer hosts may be lost.
-    async fn make_room(&mut self, full: &Host) -> bool {
+    async fn reserve(&mut self, full: &Host) -> bool {
         let world = self.world.clone();
-        world.mend_disk(full);
+        world.repair_disk(full);
         // Seals that were refused there end first.
         world.env.sleep(Duration::from_secs(1)).await;
-        let mended = async {
+        let repaired = async {
             while !world.no_segment_has_holes() || invariant::idle::holds(&world).await.is_err() {
                 self.mourn();
                 world.env.sleep(Duration::from_millis(100)).await;
             }
         };
-        let is_mended = world.env.timeout(REBUILT_MAX, mended).await.is_some();
-        if !is_mended {
+        let is_repaired = world.env.timeout(REBUILT_MAX, repaired).await.is_some();
+        if !is_repaired {
             world.missing(format!("a disk that was full does not get its parts within {REBUILT_MAX:?}"));
         }
-        is_mended
+        is_repaired
     }
 
     async fn return_to_stuck_rebuild(&mut self, gone: &Host) -> bool {
@@ -239,7 +239,7 @@ impl Planner {
         if !world.is_planned(|| !world.positions_of(gone).is_empty() || !view().is_placed(gone.device())).await {
             world.missing("a rebuild without room does not turn back");
         }
-        world.mend_disk(full);
+        world.repair_disk(full);
         self.comes_about("a host that has returned has no share", || world.is_spread()).await
     }
 

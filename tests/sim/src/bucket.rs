@@ -1,4 +1,4 @@
-//! The bucket of the pools: a server that takes its time, is away or denies its objects for a while, and does not always store what it says it did.
+//! The bucket of the pools: a server that takes its time, is down or denies its objects for a while, and does not always store what it says it did.
 
 use crate::canary::Canary;
 use crate::executor::Dice;
@@ -55,7 +55,7 @@ impl Bucket {
         Arc::new(move |_| Ok(Arc::clone(&bucket) as Arc<dyn Objects>))
     }
 
-    /// Whether it is away or denies its objects, so that reads of cold data wait.
+    /// Whether it is offline or denies its objects, so that reads of cold data wait.
     pub fn is_failing(&self) -> bool {
         self.is_offline.load(Ordering::Relaxed) || self.denies.load(Ordering::Relaxed)
     }

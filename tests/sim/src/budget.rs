@@ -1,8 +1,8 @@
 //! How much may be lost at once, so that everything promised must still hold. Pure.
 //!
-//! Any number of hosts may be away whose processes crashed: they have all they acknowledged. A host may lose its power,
+//! Any number of hosts may be offline whose processes crashed: they have all they acknowledged. A host may lose its power,
 //! its disk or bits of it only while fewer others count than the scheme tolerates. Until the volume has all its
-//! redundancy again these count: hosts that lost something, and hosts that were away, since sets and seals did without
+//! redundancy again these count: hosts that lost something, and hosts that were offline, since sets and seals did without
 //! them.
 
 use std::collections::BTreeSet;
@@ -13,8 +13,8 @@ pub struct Budget {
     most: usize,
     unlimited: bool,
     damaged: BTreeSet<u64>,
-    away: BTreeSet<u64>,
-    /// The one whose disk does not keep what it says: only reads mend it, so it counts for ever.
+    outage: BTreeSet<u64>,
+    /// The one whose disk does not keep what it says: only reads repair it, so it counts for ever.
     rotten: Option<u64>,
 }
 
@@ -28,7 +28,7 @@ impl Budget {
     /// Whether a host may lose something now.
     #[must_use]
     pub fn may_damage(&self, host: u64) -> bool {
-        let others = self.damaged.union(&self.away).filter(|&&other| other != host).count();
+        let others = self.damaged.union(&self.outage).filter(|&&other| other != host).count();
         self.unlimited || others < self.most
     }
 
@@ -38,12 +38,12 @@ impl Budget {
         self.unlimited || (self.rotten.is_none_or(|rotten| rotten == host) && self.may_damage(host))
     }
 
-    /// Whether a host may be away for a time. What is written meanwhile lies on the others, and the rotten one may keep
+    /// Whether a host may be offline for a time. What is written meanwhile lies on the others, and the rotten one may keep
     /// nothing of it.
     #[must_use]
     pub fn may_leave(&self, host: u64) -> bool {
         let Some(rotten) = self.rotten else { return true };
-        let others = self.away.iter().filter(|&&other| other != host && other != rotten).count();
+        let others = self.outage.iter().filter(|&&other| other != host && other != rotten).count();
         self.unlimited || host == rotten || others + 1 < self.most
     }
 
@@ -60,19 +60,19 @@ impl Budget {
 
     /// A host's process ended.
     pub fn leaves(&mut self, host: u64) {
-        self.away.insert(host);
+        self.outage.insert(host);
     }
 
     /// Whether anything happened to a host since the volume was whole.
     #[must_use]
     pub fn is_touched(&self, host: u64) -> bool {
-        self.damaged.contains(&host) || self.away.contains(&host)
+        self.damaged.contains(&host) || self.outage.contains(&host)
     }
 
     /// Whether nothing happened to any host since the volume was whole.
     #[must_use]
     pub fn is_untouched(&self) -> bool {
-        self.damaged.is_empty() && self.away.is_empty()
+        self.damaged.is_empty() && self.outage.is_empty()
     }
 
     /// Whether its disk is one that does not keep what it says.
@@ -89,7 +89,7 @@ impl Budget {
 
     /// The volume is whole.
     pub fn healed(&mut self) {
-        self.away.clear();
+        self.outage.clear();
         self.damaged = self.rotten.into_iter().collect();
     }
 }
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_that_are_away_leave_less_room_for_damage() {
+    fn hosts_that_are_offline_leave_less_room_for_damage() {
         let mut budget = Budget::new(2, false);
         budget.leaves(1);
         assert!(budget.may_damage(2));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_a_rotten_disk_fewer_may_be_away() {
+    fn beside_a_rotten_disk_fewer_may_be_offline() {
         let mut budget = Budget::new(2, false);
         budget.leaves(1);
         budget.leaves(2);

@@ -40,7 +40,7 @@ pub enum Canary {
     /// P10: a member that is closed answers appends as if it took them (C7).
     ClosedTakes,
     /// P10: a node that does not answer is taken for one that has no shard (C11).
-    AwayIsAbsent,
+    OfflineIsAbsent,
     /// P2: a change of the register that was refused is taken for done (C13, C18).
     RefusedIsDone,
     /// P6: a segment counts as sealed though some of its shards were not stored (C14).
@@ -73,8 +73,8 @@ pub enum Canary {
     /// The positions of a device that was given up are not remembered (docs/design/disks.md#returning-disks).
     PositionsForgotten,
     /// A rebuild goes on though its device has returned (docs/design/placement.md#the-planner).
-    NeverTurnsBack,
-    /// Data stays on its way to a full device though a new one has room (docs/design/placement.md#the-planner).
+    NeverReverts,
+    /// Data stays on its way to a full device though a new one has space (docs/design/placement.md#the-planner).
     NeverDiverts,
     /// P11: a shard with a wrong block is taken for one that is not there, so nothing is salvaged.
     DamagedIsAbsent,
@@ -83,7 +83,7 @@ pub enum Canary {
     /// Nobody probes a disk (docs/design/disks.md#detection).
     NeverProbes,
     /// Devices that were given up are taken for away (docs/design/disks.md#giving-up).
-    GivenUpIsAway,
+    GivenUpIsOffline,
     /// A hold on the feature version has no effect (docs/design/metadata.md#holding-the-feature-version).
     HoldIsIgnored,
     /// R7: a read that fails returns zeroes.
@@ -114,7 +114,7 @@ impl Canary {
         (Self::RestartedFlushes, 3),
         (Self::FlushedIsWhole, 3),
         (Self::LostIsEmpty, 4),
-        (Self::AwayIsAbsent, 1),
+        (Self::OfflineIsAbsent, 1),
         (Self::RebuiltLies, 0x6a),
         (Self::HelperLies, 1),
         (Self::PinsForgotten, 3),
@@ -123,12 +123,12 @@ impl Canary {
         (Self::BucketForgets, 3),
         (Self::BandLies, 1),
         (Self::PositionsForgotten, 0xc),
-        (Self::NeverTurnsBack, 1),
+        (Self::NeverReverts, 1),
         (Self::NeverDiverts, 1),
         (Self::DamagedIsAbsent, 0x5),
         (Self::WritesNeverAge, 1),
         (Self::NeverProbes, 1),
-        (Self::GivenUpIsAway, 1),
+        (Self::GivenUpIsOffline, 1),
         (Self::HoldIsIgnored, 1),
         (Self::ErrorsAreZeroes, 1),
         (Self::SalvageHidesDoubts, 1),
@@ -139,7 +139,7 @@ impl Canary {
     /// Whether only whole daemons have the rule.
     #[must_use]
     pub fn is_of_daemons(self) -> bool {
-        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway | Self::HoldIsIgnored)
+        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsOffline | Self::HoldIsIgnored)
             || self.is_beyond()
     }
 
@@ -162,7 +162,7 @@ impl Canary {
             Self::FlushLies | Self::CacheIsIgnored => Some(Fault::Blackout),
             Self::RestartedFlushes => Some(Fault::LateFlush),
             Self::RefusedIsDone | Self::ConfirmLies | Self::ClosedTakes => Some(Fault::SecondGateway),
-            Self::FlushedIsWhole | Self::LostIsEmpty | Self::AwayIsAbsent => Some(Fault::OneMember),
+            Self::FlushedIsWhole | Self::LostIsEmpty | Self::OfflineIsAbsent => Some(Fault::OneMember),
             _ => None,
         }
     }
@@ -173,7 +173,7 @@ impl Canary {
         match self {
             Self::RebuiltLies | Self::PositionsForgotten => shape.rebuild_after.is_some(),
             // Guests soon overwrite what the rebuild of their own volumes waits for.
-            Self::NeverTurnsBack => shape.rebuild_after.is_some() && !shape.idle.is_empty(),
+            Self::NeverReverts => shape.rebuild_after.is_some() && !shape.idle.is_empty(),
             Self::NeverDiverts => shape.rebuild_after.is_some() && shape.can_spare_two() && !shape.idle.is_empty(),
             Self::FlushLies | Self::CacheIsIgnored => shape.write_through == 0,
             Self::DamagedIsAbsent => shape.scrub_every.is_some(),
@@ -190,14 +190,14 @@ impl Canary {
             }
             Self::HelperLies => failure.what.contains("not on all positions"),
             Self::NeverPacks => failure.what.contains("the space does not settle"),
-            Self::NeverTurnsBack => failure.what.contains("does not turn back"),
+            Self::NeverReverts => failure.what.contains("does not turn back"),
             Self::NeverDiverts => failure.what.contains("is not diverted"),
             Self::DamagedIsAbsent => failure.what.contains("is not mended"),
             Self::WritesNeverAge => {
                 ["is not called down", "sees an error"].iter().any(|sign| failure.what.contains(sign))
             }
             Self::NeverProbes => failure.what.contains("is taken for well"),
-            Self::GivenUpIsAway => failure.what.contains("are still waited for"),
+            Self::GivenUpIsOffline => failure.what.contains("are still waited for"),
             Self::HoldIsIgnored => failure.what.contains("the held feature version has risen"),
             Self::ErrorsAreZeroes => failure.what.contains("returns wrong data"),
             Self::SalvageHidesDoubts => failure.what.contains("differs from the report of its salvage"),
@@ -338,7 +338,7 @@ impl Liar {
 
     pub(crate) fn looks_for<T>(&self, answer: Result<T, NodeError>) -> Result<T, NodeError> {
         match answer {
-            Err(NodeError::Unavailable) if self.canary == Canary::AwayIsAbsent => Err(NodeError::NotFound),
+            Err(NodeError::Unavailable) if self.canary == Canary::OfflineIsAbsent => Err(NodeError::NotFound),
             answer => answer,
         }
     }
@@ -374,7 +374,7 @@ impl Liar {
                 Canary::PositionsForgotten,
                 Command::RaiseVersion { .. } | Command::Safeguard(SafeguardCommand::Enable),
             ) => Command::AllowBands,
-            (Canary::NeverTurnsBack, Command::RaiseVersion { .. } | Command::Safeguard(SafeguardCommand::Enable)) => {
+            (Canary::NeverReverts, Command::RaiseVersion { .. } | Command::Safeguard(SafeguardCommand::Enable)) => {
                 Command::RememberPositions
             }
             (_, command) => command,

@@ -102,11 +102,11 @@ impl HostStorage {
         self.held().disk = disk;
     }
 
-    /// All but `room` bytes of the disk belongs to a volume that nobody reads.
-    pub fn crowd(&self, volume: VolumeId, room: u64) {
+    /// All but `space` bytes of the disk belongs to a volume that nobody reads.
+    pub fn crowd(&self, volume: VolumeId, space: u64) {
         let held = self.held().clone();
         let superblock = Superblock::decode(&held.disk.peek(0, SUPERBLOCK_BYTES)).expect("a formatted disk");
-        let offset = superblock.area_offset() + room;
+        let offset = superblock.area_offset() + space;
         let bytes = (superblock.bytes - offset) / UNIT * UNIT;
         // No map knows its placement group: it never moves.
         let segment = SegmentName { volume, generation: Generation(1), number: 1, pg: PgId::default() };
@@ -171,7 +171,7 @@ impl HostStorage {
         places
     }
 
-    /// Some of the next requests are not answered until [`HostStorage::mend`]. Answers how many.
+    /// Some of the next requests are not answered until [`HostStorage::repair`]. Answers how many.
     pub fn stall(&self, dice: &mut Dice) -> u64 {
         let disk = self.held().disk.clone();
         let (first, count) = (dice.skewed(20), dice.between(1, 40));
@@ -181,7 +181,7 @@ impl HostStorage {
         count
     }
 
-    /// No request of this kind is answered until [`HostStorage::mend`].
+    /// No request of this kind is answered until [`HostStorage::repair`].
     pub fn hang(&self, operation: Operation) {
         let disk = self.held().disk.clone();
         // More than callers send before they wait.
@@ -193,7 +193,7 @@ impl HostStorage {
         self.held().disk.set_dead(is_dead.then_some(EIO));
     }
 
-    /// The file system below the disk is full until [`HostStorage::mend`]. Its log has its room from the start.
+    /// The file system below the disk is full until [`HostStorage::repair`]. Its log has its space from the start.
     pub fn fill(&self) {
         let disk = self.held().disk.clone();
         if let Ok(superblock) = Superblock::decode(&disk.peek(0, SUPERBLOCK_BYTES)) {
@@ -230,7 +230,7 @@ impl HostStorage {
     }
 
     /// Nothing that was planned goes wrong any more; stalled requests run.
-    pub fn mend(&self) {
+    pub fn repair(&self) {
         self.held().disk.clone().heal();
     }
 

@@ -465,7 +465,7 @@ struct Clock {
     wall_offset_millis: u64,
 }
 
-/// Two clocks differ by less than the 2 % that a taker waits longer than the read window (P8).
+/// Two clocks differ by less than the 2 % that a successor waits longer than the read window (P8).
 const GAIN_MAX: i64 = 9_900_000;
 /// Not zero: code that subtracts from the clock shall be seen to do so.
 const BEGINNING: u64 = 1_000_000_000;

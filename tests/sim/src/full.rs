@@ -1,5 +1,5 @@
 //! A pool that guests have filled, after the faults: everything is served and read, trims are taken, and writes go on when
-//! there is room again.
+//! there is space again.
 
 use crate::model::content;
 use crate::operations;
@@ -12,9 +12,9 @@ use std::time::Duration;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, ErrorKind};
 
-/// Time after which every volume of a full pool must be served. Nobody is away.
+/// Time after which every volume of a full pool must be served. Nobody is offline.
 const OPEN_MAX: Duration = Duration::from_secs(20);
-/// Longest that a trim may take, or a write once there is room.
+/// Longest that a trim may take, or a write once there is space.
 const CHANGE_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Planner {
             return false;
         }
         // Trims do not free what snapshots need.
-        let has_space = self.world.shape.has_room_when_empty() && !self.world.has_snapshots;
+        let has_space = self.world.shape.fits_when_empty() && !self.world.has_snapshots;
         if has_space && !self.change_all(Change::Write).await {
             return false;
         }

@@ -149,8 +149,8 @@ impl Guest {
     fn place(&mut self, unit: u64, most: u64) -> (u64, u64) {
         let length = unit * self.dice.between(1, most);
         let bytes = self.volume.shape.bytes;
-        let room = if self.dice.chance(600) && length < HOT_BYTES { HOT_BYTES } else { bytes };
-        (self.dice.below((room - length) / unit + 1) * unit, length)
+        let space = if self.dice.chance(600) && length < HOT_BYTES { HOT_BYTES } else { bytes };
+        (self.dice.below((space - length) / unit + 1) * unit, length)
     }
 
     async fn ask(&mut self, client: &mut Client<Stream>) -> Result<(), ClientError> {

@@ -311,7 +311,7 @@ impl NodeLink {
 }
 
 impl Helper for NodeLink {
-    fn fill(&self, order: Order, _: Duration) -> BoxFuture<'static, Option<Holes>> {
+    fn repair(&self, order: Order, _: Duration) -> BoxFuture<'static, Option<Holes>> {
         if self.liar.canary == Canary::HelperLies {
             return Box::pin(std::future::ready(Some(Holes::default())));
         }
@@ -335,9 +335,9 @@ impl NodeApi for NodeLink {
         segment: SegmentName,
         offset: u64,
         data: Buf,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> NodeResult<u64> {
-        let answer = self.append_with(member, segment, offset, data, AppendMode { room, flush: false });
+        let answer = self.append_with(member, segment, offset, data, AppendMode { space, flush: false });
         Box::pin(answer.map(|answer| Ok(answer?.length)))
     }
     fn append_with(
@@ -456,7 +456,7 @@ impl NodeApi for NodeLink {
     ) -> NodeResult<Vec<ShardInfo>> {
         let answer = self.call("list_shards", move |node| node.list_shards(device, volume, after, limit));
         // The search for stand-ins would notice the silence that the canary hides from reads.
-        if self.liar.canary != Canary::AwayIsAbsent || after.is_none_or(|after| after.index.0 != u8::MAX) {
+        if self.liar.canary != Canary::OfflineIsAbsent || after.is_none_or(|after| after.index.0 != u8::MAX) {
             return answer;
         }
         Box::pin(answer.map(|answer| answer.or(Ok(Vec::new()))))
@@ -468,10 +468,10 @@ impl NodeApi for NodeLink {
         shard: ShardId,
         offset: u64,
         data: Vec<Buf>,
-        room: SpaceClass,
+        space: SpaceClass,
     ) -> NodeResult<u64> {
         let answer =
-            self.append_shard_with(device, incarnation, shard, offset, data, AppendMode { room, flush: false });
+            self.append_shard_with(device, incarnation, shard, offset, data, AppendMode { space, flush: false });
         Box::pin(answer.map(|answer| Ok(answer?.length)))
     }
     fn append_shard_with(

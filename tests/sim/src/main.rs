@@ -131,7 +131,7 @@ fn main() -> ExitCode {
 
 fn search(arguments: &Arguments) -> ExitCode {
     let began = Instant::now();
-    let mut told = began;
+    let mut reported = began;
     let (mut runs, mut failures, mut writes, mut errors, mut copied) = (0_u64, 0_u64, 0_u64, 0_u64, 0_u64);
     let (mut hot, mut packed, mut shared, mut evacuated) = (0, 0, 0, 0);
     let (first, count) = arguments.seed.map_or((arguments.from, arguments.seeds), |seed| (seed, 1));
@@ -145,13 +145,13 @@ fn search(arguments: &Arguments) -> ExitCode {
         if over {
             break;
         }
-        if told.elapsed() >= REPORT_EVERY {
-            told = Instant::now();
+        if reported.elapsed() >= REPORT_EVERY {
+            reported = Instant::now();
             let rate = runs as f64 * 3600.0 / began.elapsed().as_secs_f64();
             eprintln!("{runs} seeds, {failures} failed, {writes} writes, {rate:.0} seeds per hour; next {seed:#x}");
         }
         let shape = Shape::draw(&mut Dice::new(seed));
-        if !has_features && (arguments.full && shape.room.is_none() || arguments.idle && shape.idle.is_empty()) {
+        if !has_features && (arguments.full && shape.space.is_none() || arguments.idle && shape.idle.is_empty()) {
             continue;
         }
         runs += 1;

@@ -34,7 +34,7 @@ pub enum Fault {
     Metadata,
     /// A disk does not answer for a while.
     DiskStall,
-    /// A disk has no room for a while.
+    /// A disk has no space for a while.
     DiskFull,
     /// A request to a disk fails.
     DiskError,

@@ -4,7 +4,7 @@
 //! - A version may not be read once a later write is acknowledged that was begun after the version's own
 //!   acknowledgement. The same holds after a crash of processes.
 //! - After power loss everywhere only durable writes displace older ones.
-//! - What a taker of the volume reads when it starts counts from then on ([`Model::settle`]). Recovery makes it durable
+//! - What a successor of the volume reads when it starts counts from then on ([`Model::settle`]). Recovery makes it durable
 //!   before it serves (P10), so nothing else may ever come back.
 //! - Beyond the budget of failures only durable writes displace older ones, and none do on a volume that is marked suspect.
 

@@ -138,12 +138,12 @@ impl Planner {
                 volume.model().flushed(began);
                 self.note("a flush is answered");
             }
-            // A segment that was sealed without the hosts that were away would have too few shards once one more is
+            // A segment that was sealed without the hosts that were offline would have too few shards once one more is
             // lost.
-            let is_whole = attached.volume.status().segments_with_holes == 0;
+            let is_intact = attached.volume.status().segments_with_holes == 0;
             drop(attached);
             self.world.stop_gateway(&gateway);
-            if is_whole {
+            if is_intact {
                 let kept = &self.world.hosts[*kept];
                 self.budget.damaged(kept.number);
                 self.world.replace(kept).await;

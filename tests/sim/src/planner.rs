@@ -213,7 +213,7 @@ impl Planner {
         }));
     }
 
-    /// One host at a time holds nothing; there is room for what it held if there are more hosts than positions.
+    /// One host at a time holds nothing; there is space for what it held if there are more hosts than positions.
     async fn drain(&mut self) {
         let next = self.draw_host();
         if let Some(before) = self.drained.take() {
@@ -265,11 +265,11 @@ impl Planner {
         let world = Arc::clone(&self.world);
         drop(self.world.env.spawn("end of a stall", async move {
             world.env.sleep(over).await;
-            world.mend_disk(&world.hosts[host]);
+            world.repair_disk(&world.hosts[host]);
         }));
     }
 
-    /// One or some disks have no room for a while. What is written meanwhile lies on the others, or nowhere.
+    /// One or some disks have no space for a while. What is written meanwhile lies on the others, or nowhere.
     fn fill_disks(&mut self) {
         for _ in 0..1 + self.dice.skewed(6) {
             let host = self.draw_host();
@@ -283,7 +283,7 @@ impl Planner {
             let world = Arc::clone(&self.world);
             drop(self.world.env.spawn("somebody makes room", async move {
                 world.env.sleep(over).await;
-                world.mend_disk(&world.hosts[host]);
+                world.repair_disk(&world.hosts[host]);
             }));
         }
     }
@@ -306,7 +306,7 @@ impl Planner {
         drop(self.world.env.spawn("a failed disk", async move {
             let host: &Host = &world.hosts[host];
             world.env.sleep(restarted).await;
-            world.mend_disk(host);
+            world.repair_disk(host);
             world.stop_node(host, false);
             world.start_node(host, rotten).await;
         }));
@@ -381,7 +381,7 @@ impl Planner {
             self.world.written().for_each(|volume| volume.model().power_loss());
         }
         self.world.start_meta().await;
-        // A host that was away before may stay away for longer.
+        // A host that was offline before may stay offline for longer.
         let mut hosts: Vec<usize> = (0..self.world.hosts.len()).collect();
         let early = self.dice.below(hosts.len() as u64 + 1);
         // Beside a rotten disk the take-over waits for all others: none of them may miss what it seals.
@@ -389,7 +389,8 @@ impl Planner {
         for started in 0..hosts.len() {
             let host = hosts.swap_remove(self.dice.below(hosts.len() as u64) as usize);
             let number = self.world.hosts[host].number;
-            let stays_away = self.budget.is_touched(number) && self.dice.chance(300) && self.budget.may_leave(number);
+            let stays_offline =
+                self.budget.is_touched(number) && self.dice.chance(300) && self.budget.may_leave(number);
             if started as u64 == early {
                 self.new_gateway();
             }
@@ -397,7 +398,7 @@ impl Planner {
             if started as u64 >= early {
                 self.budget.leaves(number);
             }
-            if stays_away {
+            if stays_offline {
                 continue;
             }
             self.start_node(&self.world.hosts[host]).await;
@@ -425,7 +426,7 @@ impl Planner {
     pub(crate) async fn start_nodes(&self) {
         self.world.join_again();
         for host in &self.world.hosts {
-            self.world.mend_disk(host);
+            self.world.repair_disk(host);
             self.start_node(host).await;
         }
     }
@@ -465,7 +466,7 @@ impl Planner {
         self.world.healing.store(true, Ordering::Relaxed);
         self.world.weather.calm();
         for host in &self.world.hosts {
-            self.world.mend_disk(host);
+            self.world.repair_disk(host);
         }
         self.world.start_meta().await;
         self.mourn();
@@ -524,7 +525,7 @@ impl Planner {
         }
     }
 
-    /// The serving host dies in the middle of what guests write, perhaps with others, and stays away. The volumes must
+    /// The serving host dies in the middle of what guests write, perhaps with others, and stays offline. The volumes must
     /// be served elsewhere in time.
     async fn lose_for_long(&mut self) -> bool {
         let pause = Duration::from_micros(self.dice.skewed(1_000_000));

@@ -1,4 +1,4 @@
-//! Bits rot in more shards of a segment than its scheme tolerates, each in another block. Scrubs must mend all of them.
+//! Bits rot in more shards of a segment than its scheme tolerates, each in another block. Scrubs must repair all of them.
 
 use crate::planner::Planner;
 use crate::world::{Host, World};
@@ -8,7 +8,7 @@ use xsan_types::{BLOCK_BYTES, SegmentName, ShardId};
 use xsan_wire::node::NodeError;
 
 /// Several passes of every scrub.
-const MENDED_MAX: Duration = Duration::from_secs(120);
+const REPAIRED_MAX: Duration = Duration::from_secs(120);
 
 impl Planner {
     /// The run fails if a shard stays damaged.
@@ -39,16 +39,16 @@ impl Planner {
             }
         }
         for (host, shard) in rotten {
-            if world.env.timeout(MENDED_MAX, is_mended(&world, host, shard)).await.is_none() {
-                world.missing(format!("{shard} on n{} is not mended within {MENDED_MAX:?}", host.number));
+            if world.env.timeout(REPAIRED_MAX, is_repaired(&world, host, shard)).await.is_none() {
+                world.missing(format!("{shard} on n{} is not mended within {REPAIRED_MAX:?}", host.number));
             }
         }
     }
 }
 
 /// Completes when a shard has its hash again, or is not needed there any more.
-async fn is_mended(world: &World, host: &Host, shard: ShardId) {
-    // Not as others ask: that would have the node mend it, and no scrub would have to find it.
+async fn is_repaired(world: &World, host: &Host, shard: ShardId) {
+    // Not as others ask: that would have the node repair it, and no scrub would have to find it.
     let check = || host.running().map(|running| running.node.check_shard(host.device(), shard));
     while !matches!(OptionFuture::from(check()).await, Some(Ok(()) | Err(NodeError::NotFound))) {
         world.env.sleep(Duration::from_millis(500)).await;

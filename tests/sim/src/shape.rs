@@ -17,7 +17,7 @@ const IDLE_BYTES: u64 = 512 << 10;
 const DEVICE_BYTES: u64 = 512 << 20;
 /// Room on each device of a pool that runs full, from the reserve (8 MiB) on: hardly more, so that new data finds none for
 /// long, or enough for the data and for much that is dead.
-const ROOMS: [(u64, u64); 2] = [(9 << 20, 16 << 20), (28 << 20, 44 << 20)];
+const SPACES: [(u64, u64); 2] = [(9 << 20, 16 << 20), (28 << 20, 44 << 20)];
 
 /// Numbers drawn from the seed for a whole run.
 #[derive(Clone, Debug)]
@@ -40,14 +40,14 @@ pub struct Shape {
     pub tuning: Tuning,
     /// Small appends of several volumes may share a device write. Only complete daemons heed it.
     pub shares_writes: bool,
-    /// How many seconds a host may be away before its data is rebuilt on the others, if that is to happen.
+    /// How many seconds a host may be offline before its data is rebuilt on the others, if that is to happen.
     pub rebuild_after: Option<u32>,
     /// How patient the cluster is with nodes that are not heard.
     pub detector: detector::Options,
     /// How often nodes read their shards again, if they do.
     pub scrub_every: Option<Duration>,
     /// Bytes for them on each device, if the pools are to run full: a volume that nobody reads has the rest.
-    pub room: Option<u64>,
+    pub space: Option<u64>,
 }
 
 /// One volume of the run.
@@ -74,13 +74,13 @@ impl Shape {
         let bytes = BYTES / volumes / (64 << 10) * (64 << 10);
         let millis = Duration::from_millis;
         let pools = schemes.len() as u64;
-        let room = dice.chance(300).then(|| {
-            let (least, most) = ROOMS[dice.below(2) as usize];
+        let space = dice.chance(300).then(|| {
+            let (least, most) = SPACES[dice.below(2) as usize];
             dice.between(least, most).next_multiple_of(UNIT)
         });
         // With one more than the widest scheme needs, a host can be emptied.
         let hosts = if dice.chance(400) { 7 } else { 6 };
-        let has_spare = room.is_none() && schemes.iter().all(|scheme| (scheme.width() as u64) < hosts);
+        let has_spare = space.is_none() && schemes.iter().all(|scheme| (scheme.width() as u64) < hosts);
         let mut shape = Self {
             hosts,
             detector: patience(&mut dice.clone()),
@@ -104,14 +104,14 @@ impl Shape {
                 reconcile_every: millis(dice.clone().between(5_000, 50_000)),
                 clean_after: millis(dice.clone().between(100, 3_000)),
                 clean_gain_bytes: dice.clone().between(64 << 10, 1 << 20),
-                // Where room is short it is up to the engine to free what is dead.
-                delta_bytes_max: if room.is_some() { 8 << 20 } else { 256 << 10 },
-                checkpoint_bytes: if room.is_some() { 1 << 30 } else { dice.between(1, 16) << 20 },
+                // Where space is short it is up to the engine to free what is dead.
+                delta_bytes_max: if space.is_some() { 8 << 20 } else { 256 << 10 },
+                checkpoint_bytes: if space.is_some() { 1 << 30 } else { dice.between(1, 16) << 20 },
                 // By a copy of the dice: seeds that were found before mean what they meant.
                 index: index_policy(&mut dice.clone()),
             },
             shares_writes: true,
-            room,
+            space,
             idle: match dice.chance(300) {
                 true => (0..dice.between(3, 12)).map(|_| VolumeShape::draw(dice, pools, IDLE_BYTES)).collect(),
                 false => Vec::new(),
@@ -136,16 +136,16 @@ impl Shape {
         self.pools.push(other);
     }
 
-    /// Whether there is room again once the volumes are empty.
+    /// Whether there is space again once the volumes are empty.
     #[must_use]
-    pub fn has_room_when_empty(&self) -> bool {
-        self.room.is_none_or(|room| room >= ROOMS[1].0)
+    pub fn fits_when_empty(&self) -> bool {
+        self.space.is_none_or(|space| space >= SPACES[1].0)
     }
 
     /// Bytes of a device, with what nobody reads.
     #[must_use]
     pub fn device_bytes(&self) -> u64 {
-        if self.room.is_some() { DEVICE_BYTES_MIN } else { DEVICE_BYTES }
+        if self.space.is_some() { DEVICE_BYTES_MIN } else { DEVICE_BYTES }
     }
 
     /// Whether every pool fits on one host less.

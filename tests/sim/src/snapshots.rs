@@ -14,7 +14,7 @@ use xsan_gateway::{ReadPiece, Transport};
 use xsan_serving::volumes::Attached;
 use xsan_types::VolumeId;
 
-/// How long a checkpoint may take while hosts are away.
+/// How long a checkpoint may take while hosts are offline.
 const PINNED_WITHIN: Duration = Duration::from_secs(20);
 /// How long a snapshot may be unreadable when all hosts are back.
 const READ_WITHIN: Duration = Duration::from_secs(120);

@@ -207,7 +207,7 @@ pub struct World {
     pub meta: MetaGroup,
     /// The pools, in the order of [`Shape::pools`].
     pub pools: Vec<PoolId>,
-    /// Has what [`Shape::room`] leaves of the devices.
+    /// Has what [`Shape::space`] leaves of the devices.
     pub crowd: Option<VolumeId>,
     gateways: Mutex<Vec<Arc<Gateway>>>,
     /// What the replicas of the metadata serve, to look after it.
@@ -254,7 +254,7 @@ impl World {
         let pools = make_pools(&**meta.link(), &shape, is_older).await;
         let volumes = make_volumes(&**meta.link(), "vm", &shape.volumes, &pools, beyond).await;
         let idle = make_volumes(&**meta.link(), "idle", &shape.idle, &pools, beyond).await;
-        let crowd = match shape.room {
+        let crowd = match shape.space {
             Some(_) => Some(make_volume(&**meta.link(), "crowd", &shape.volumes[0], pools[0]).await),
             None => None,
         };
@@ -398,7 +398,7 @@ impl World {
             Err(error) => {
                 self.executor.note(|| error);
                 host.storage.crash_process();
-                host.storage.mend();
+                host.storage.repair();
                 self.try_start_node(host).await
             }
             Ok(()) => Ok(()),
@@ -490,7 +490,7 @@ impl World {
         let key = self.random().to_le_bytes().to_vec();
         let id = loop {
             self.stop_node(host, true);
-            // Said here: where most hosts are away at once, the detector calls some of them up.
+            // Said here: where most hosts are offline at once, the detector calls some of them up.
             let node = lock(&host.state).id;
             let _ = self.meta.link().propose(Command::SetNodeState { node, state: NodeState::Down }).await;
             match self.meta.link().propose(Command::AdmitNode(successor(host, key.clone()))).await {
@@ -511,8 +511,8 @@ impl World {
 
     /// The volume that nobody reads is on a fresh disk as well. (If it is deleted by now, the node frees it when it hears of that.)
     fn crowd(&self, host: &Host) {
-        if let (Some(volume), Some(room)) = (self.crowd, self.shape.room) {
-            host.storage.crowd(volume, room);
+        if let (Some(volume), Some(space)) = (self.crowd, self.shape.space) {
+            host.storage.crowd(volume, space);
         }
     }
 
@@ -545,21 +545,21 @@ impl World {
         self.meta.link().join_again();
     }
 
-    /// A host's disk stalls until [`World::mend_disk`].
+    /// A host's disk stalls until [`World::repair_disk`].
     pub fn stall_disk(&self, host: &Host) {
         let requests = host.storage.stall(&mut lock(&self.dice));
         self.executor.note(|| format!("fault: {requests} requests to the disk of n{} stall", host.number));
     }
 
-    /// A host's disk has no room until [`World::mend_disk`].
+    /// A host's disk has no space until [`World::repair_disk`].
     pub fn fill_disk(&self, host: &Host) {
         host.storage.fill();
         self.executor.note(|| format!("fault: there is no room on the disk of n{}", host.number));
     }
 
-    /// A host's disk answers again, and has room.
-    pub fn mend_disk(&self, host: &Host) {
-        host.storage.mend();
+    /// A host's disk answers again, and has space.
+    pub fn repair_disk(&self, host: &Host) {
+        host.storage.repair();
     }
 
     /// A request to a host's disk will fail. `true`: the disk may lose what it said was stable.

@@ -318,7 +318,7 @@ mod soak {
 
     /// The care of idle volumes overtakes a gateway's take-over, and frees what that one is about to read.
     #[test]
-    fn a_taker_that_is_overtaken_calls_nothing_lost() {
+    fn a_successor_that_is_overtaken_calls_nothing_lost() {
         if let Err(failure) = simulate(0x1_6400_3004, Options { faults: 12, snapshots: true, ..SMALL }) {
             panic!("{failure}\nagain: cargo xtask sim --snapshots --seed 0x164003004 --faults 12 --trace");
         }

@@ -79,11 +79,11 @@ pub async fn power_round(hosts: &mut Hosts, number: u64, random: &mut Random) ->
     all.iter().for_each(|&node| hosts.restart(node));
     let mut suspicion = None;
     crate::eventually("the volume has been checked", || {
-        let told = hosts.run(1, &["volume", "stat", &volume]);
-        let told = (told.code == 0).then(|| told.json()).ok_or(told.stderr.clone())?;
-        suspicion = told["suspect"].as_str().map(str::to_owned);
-        let is_checked = suspicion.is_some() || told["redundancy"] == "whole" || told["redundancy"] == "empty";
-        if is_checked { Ok(()) } else { Err(told.to_string()) }
+        let reported = hosts.run(1, &["volume", "stat", &volume]);
+        let reported = (reported.code == 0).then(|| reported.json()).ok_or(reported.stderr.clone())?;
+        suspicion = reported["suspect"].as_str().map(str::to_owned);
+        let is_checked = suspicion.is_some() || reported["redundancy"] == "whole" || reported["redundancy"] == "empty";
+        if is_checked { Ok(()) } else { Err(reported.to_string()) }
     });
     if let Some(reason) = suspicion {
         return Err(PowerLoss::Suspect(reason));

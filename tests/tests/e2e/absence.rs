@@ -1,4 +1,4 @@
-//! Hosts that are away for long: their data is rebuilt on the others without a command, and they are taken in again
+//! Hosts that are offline for long: their data is rebuilt on the others without a command, and they are taken in again
 //! (docs/design/disks.md#marking-out).
 
 use serde_json::{Value, json};
@@ -55,8 +55,8 @@ async fn what_a_lost_host_held_is_rebuilt_by_itself_and_the_host_is_taken_in_aga
     assert!([0, 1].iter().all(|at| compliance.json()[at]["state"] == "not_compliant"), "{}", compliance.stdout);
     assert_eq!(compliance.code, 3);
     eventually("it is told why these two are not rebuilt", || match hosts.run(1, &["health"]).stdout {
-        told if told.contains("more than one node is offline") => Ok(()),
-        told => Err(told),
+        reported if reported.contains("more than one node is offline") => Ok(()),
+        reported => Err(reported),
     });
 
     for lost in [5, 6, 7] {
@@ -145,13 +145,13 @@ fn nobody_is_told_to_stop_a_host_that_the_cluster_cannot_do_without() {
     eventually("the warning is given", || {
         let mut command = std::process::Command::new(xsan_tests::cluster::program());
         command.arg("--admin").arg(hosts.dir(1).join("admin.sock")).args(["node", "maintenance", "n3", "--for", "5m"]);
-        let told = xsan_tests::cluster::outcome(&mut command);
+        let reported = xsan_tests::cluster::outcome(&mut command);
         let warning = "do not stop it yet: the metadata would lose quorum, with 1 of 3 voters left";
-        if told.stdout.contains(warning) { Ok(()) } else { Err(told.stdout + &told.stderr) }
+        if reported.stdout.contains(warning) { Ok(()) } else { Err(reported.stdout + &reported.stderr) }
     });
     // The example of its help reboots the host if this ends with 0.
-    let told = hosts.run(1, &["node", "maintenance", "n3", "--for", "5m"]);
-    assert_eq!((told.code, &told.json()["survives"]), (3, &false.into()), "{}", told.stdout);
+    let reported = hosts.run(1, &["node", "maintenance", "n3", "--for", "5m"]);
+    assert_eq!((reported.code, &reported.json()["survives"]), (3, &false.into()), "{}", reported.stdout);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -161,16 +161,16 @@ async fn nobody_is_told_to_stop_a_host_whose_guests_would_wait() {
     let _guest = hosts.connect(2, "vm1").await.expect("n2 serves");
     let begin = || hosts.run(1, &["node", "maintenance", "n2", "--for", "5m"]);
     eventually("only its guests keep it", || match begin() {
-        told if told.json()["survives"] == true => {
-            assert!(told.code == 3 && told.stdout.contains("n2 still serves vm1 to guests"), "{told:?}");
+        reported if reported.json()["survives"] == true => {
+            assert!(reported.code == 3 && reported.stdout.contains("n2 still serves vm1 to guests"), "{reported:?}");
             Ok(())
         }
-        told => Err(told.stdout + &told.stderr),
+        reported => Err(reported.stdout + &reported.stderr),
     });
     hosts.ok(3, &["volume", "attach", "vm1"]);
     eventually("it may be stopped", || match begin() {
-        told if told.code == 0 => Ok(()),
-        told => Err(told.stdout + &told.stderr),
+        reported if reported.code == 0 => Ok(()),
+        reported => Err(reported.stdout + &reported.stderr),
     });
 }
 
@@ -178,12 +178,12 @@ async fn nobody_is_told_to_stop_a_host_whose_guests_would_wait() {
 fn a_host_in_maintenance_counts_as_away_when_the_next_one_is_to_go() {
     let hosts = Hosts::started(3);
     eventually("one may be stopped", || match hosts.run(1, &["node", "maintenance", "n2", "--for", "5m"]) {
-        told if told.code == 0 => Ok(()),
-        told => Err(told.stdout + &told.stderr),
+        reported if reported.code == 0 => Ok(()),
+        reported => Err(reported.stdout + &reported.stderr),
     });
     eventually("a second one may not", || match hosts.run(1, &["node", "maintenance", "n3", "--for", "5m"]) {
-        told if told.code == 3 && told.stdout.contains("node n2 is in maintenance") => Ok(()),
-        told => Err(told.stdout + &told.stderr),
+        reported if reported.code == 3 && reported.stdout.contains("node n2 is in maintenance") => Ok(()),
+        reported => Err(reported.stdout + &reported.stderr),
     });
 }
 
@@ -206,16 +206,18 @@ async fn all_commands_tell_of_a_stall_that_missing_disks_bring_about() {
     hosts.wait_until_whole(1);
     lose_disk(&mut hosts, 2);
     eventually("n2 runs without its disk", || match hosts.run(1, &["health"]).stdout {
-        told if told.contains("DEVICE_MISSING") && !told.contains("NODE_") => Ok(()),
-        told => Err(told),
+        reported if reported.contains("DEVICE_MISSING") && !reported.contains("NODE_") => Ok(()),
+        reported => Err(reported),
     });
     let outlook = hosts.run(1, &["what-if", "--lose", "n3"]);
     assert!(outlook.code == 3 && outlook.stdout.contains("up to 2 shards"), "{}", outlook.stdout);
     lose_disk(&mut hosts, 3);
     let without = "cannot reach a disk of n2, a disk of n3";
     eventually("health names the disks", || match hosts.run(1, &["health"]).stdout {
-        told if told.contains("POOL_STALLED") && told.contains(without) && !told.contains("NODE_") => Ok(()),
-        told => Err(told),
+        reported if reported.contains("POOL_STALLED") && reported.contains(without) && !reported.contains("NODE_") => {
+            Ok(())
+        }
+        reported => Err(reported),
     });
     let status = hosts.run(1, &["status"]);
     assert_eq!(status.code, 3, "{}", status.stdout);
@@ -251,8 +253,8 @@ async fn a_host_in_maintenance_is_waited_for_until_it_is_back() {
     hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "1s"]);
     let begins = |hosts: &Hosts| {
         eventually("it may be stopped", || match hosts.run(1, &["node", "maintenance", "n4", "--for", "30m"]) {
-            told if told.code == 0 => Ok(()),
-            told => Err(told.stdout + &told.stderr),
+            reported if reported.code == 0 => Ok(()),
+            reported => Err(reported.stdout + &reported.stderr),
         });
     };
     let ends = |hosts: &Hosts| {
@@ -304,8 +306,8 @@ fn meet(hosts: &mut Hosts, fate: Fate, at: usize) {
         Fate::ReturnsLate => {
             hosts.kill(at);
             eventually("what it held is on the others", || match &node(hosts, &name) {
-                told if told["rebuild"] == json!({ "state": "done" }) => Ok(()),
-                told => Err(format!("{told}; {}", hosts.status(1)["reasons"])),
+                reported if reported["rebuild"] == json!({ "state": "done" }) => Ok(()),
+                reported => Err(format!("{reported}; {}", hosts.status(1)["reasons"])),
             });
             hosts.restart(at);
         }
@@ -334,7 +336,7 @@ async fn write_until(mut stopped: oneshot::Receiver<()>, dir: PathBuf, ledger: S
     }
 }
 
-/// It comes back full of what the others have by now, and without room for the data that it gets.
+/// It comes back full of what the others have by now, and without space for the data that it gets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_whose_disk_was_more_than_half_full_is_taken_in_again() {
     const PIECE: u64 = 1 << 20;
@@ -369,7 +371,7 @@ async fn a_host_whose_disk_was_more_than_half_full_is_taken_in_again() {
 mod soak {
     use super::*;
 
-    /// Short check: `a_node_that_was_set_aside_loses_its_vote_if_another_can_take_it` in `raft-meta`.
+    /// Short check: `a_node_that_was_marked_out_loses_its_vote_if_another_can_take_it` in `raft-meta`.
     #[test]
     fn the_vote_of_a_lost_host_goes_to_another_when_its_rebuild_begins() {
         let mut hosts = Hosts::started(7);
@@ -381,16 +383,16 @@ mod soak {
         let [first, second, third, _] = voters()[..] else { panic!("votes stay where they are") };
         hosts.kill(first);
         eventually("its vote has moved", || match role(&hosts, first) {
-            told if told == "learner" => Ok(()),
-            told => Err(told.to_string()),
+            reported if reported == "learner" => Ok(()),
+            reported => Err(reported.to_string()),
         });
         // Agreed behind the end of the change.
         hosts.ok(1, &["volume", "rename", "vm1", "vm2"]);
         hosts.kill(second);
         hosts.kill(third);
         eventually("a majority answers", || match hosts.run(1, &["pool", "set", "default", "--rebuild-after", "9s"]) {
-            told if told.code == 0 => Ok(()),
-            told => Err(told.stderr),
+            reported if reported.code == 0 => Ok(()),
+            reported => Err(reported.stderr),
         });
     }
 

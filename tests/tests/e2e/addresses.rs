@@ -38,12 +38,12 @@ fn holder(hosts: &Hosts, but: usize) -> usize {
     let mut holder = 0;
     eventually("one host has the address", || {
         let at = (1..=hosts.count()).find(|&node| node != but && hosts.runs(node)).expect("a node that runs");
-        let told = hosts.ok(at, &["volume", "stat", "vm1"]);
+        let reported = hosts.ok(at, &["volume", "stat", "vm1"]);
         let holders = holders(hosts);
         holder = holders.first().copied().unwrap_or(0);
-        let is_informed =
-            told["address"]["node"].as_str() == Some(&format!("n{holder}")) && told["address"]["fault"].is_null();
-        if holders.len() == 1 && holder != but && is_informed { Ok(()) } else { Err(format!("{holders:?} {told}")) }
+        let is_informed = reported["address"]["node"].as_str() == Some(&format!("n{holder}"))
+            && reported["address"]["fault"].is_null();
+        if holders.len() == 1 && holder != but && is_informed { Ok(()) } else { Err(format!("{holders:?} {reported}")) }
     });
     holder
 }
@@ -59,8 +59,8 @@ fn a_host_that_is_emptied_or_in_maintenance_gives_its_volumes_with_an_address_to
     let second = holder(&hosts, first);
     assert_ne!(first, second);
     disk.check();
-    let told = hosts.run(second, &["node", "maintenance", &format!("n{second}"), "--for", "5m"]);
-    assert_ne!(holder(&hosts, second), second, "{told:?}");
+    let reported = hosts.run(second, &["node", "maintenance", &format!("n{second}"), "--for", "5m"]);
+    assert_ne!(holder(&hosts, second), second, "{reported:?}");
     disk.check();
     drop(disk);
     hosts.stop();
@@ -162,8 +162,8 @@ fn without_rights_the_volume_is_served_and_health_says_what_the_address_lacks() 
     // Its own lease was not renewed; there is nothing left of it when it returns, and it can.
     hosts.restart(able);
     eventually("it has started", || match hosts.run(able, &["status"]) {
-        told if told.code == 0 => Ok(()),
-        told => Err(told.stderr),
+        reported if reported.code == 0 => Ok(()),
+        reported => Err(reported.stderr),
     });
     hosts.ok(able, &["volume", "attach", "vm1"]);
     assert_eq!(holder(&hosts, 0), able);
@@ -205,8 +205,8 @@ fn an_address_that_is_somebody_elses_is_refused() {
     refuse(&["set-address", "vm1", "10.77.0.2/24"], "configured on this host");
     refuse(&["set-address", "vm1", "10.99.0.2/24"], "subnet");
     refuse(&["set-address", "vm1", "10.77.0.60/24", "--interface", "eth7"], "eth7");
-    let told = hosts.ok(3, &["volume", "stat", "vm1"]);
-    assert_eq!(told["address"]["address"], "10.77.0.50/24", "nothing changed");
+    let reported = hosts.ok(3, &["volume", "stat", "vm1"]);
+    assert_eq!(reported["address"]["address"], "10.77.0.50/24", "nothing changed");
     hosts.ok(3, &["volume", "set-address", "vm1", "10.77.0.60/24"]);
     eventually("the new address is there, the old one gone", || {
         let found: Vec<String> = (1..=3).flat_map(|host| hosts.network().addresses(host)).collect();

@@ -11,8 +11,8 @@ async fn read(cluster: &Cluster, volume: &str) -> [Option<u64>; 2] {
     for offset in OFFSETS {
         assert!(guest.read(offset, 4096).await.expect("a read") == [7; 4096]);
     }
-    let told = cluster.ok(&["volume", "stat", volume]);
-    ["cache_hits", "cache_misses"].map(|field| told["engine"][field].as_u64())
+    let reported = cluster.ok(&["volume", "stat", volume]);
+    ["cache_hits", "cache_misses"].map(|field| reported["engine"][field].as_u64())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

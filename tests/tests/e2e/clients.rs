@@ -15,7 +15,7 @@ impl Drop for Running {
     }
 }
 
-/// QEMU's block layer, as it writes for a guest whose daemon may be away for a minute.
+/// QEMU's block layer, as it writes for a guest whose daemon may be offline for a minute.
 fn writing(cluster: &Cluster) -> Running {
     let socket = cluster.dir().join("nbd.sock");
     let disk = format!("driver=nbd,server.type=unix,server.path={},export=vm1,reconnect-delay=60", socket.display());
@@ -95,7 +95,7 @@ async fn nobody_goes_on_writing_to_a_volume_that_is_not_shared_any_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_is_told_of_all_that_was_done_for_it_before_its_volume_moves() {
+async fn a_client_is_reported_all_that_was_done_for_it_before_its_volume_moves() {
     let hosts = Hosts::started(3);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB"]);
     let mut guest = hosts.connect(1, "vm1").await.expect("let in");

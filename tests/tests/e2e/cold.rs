@@ -49,9 +49,9 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
         if live(&hosts) >= BYTES * 9 / 10 { Ok(()) } else { Err(tier(&hosts).to_string()) }
     });
 
-    // What is left when it is not mounted any more: an empty directory, with room.
-    let away = bucket.with_extension("away");
-    std::fs::rename(&bucket, &away).expect("moved");
+    // What is left when it is not mounted any more: an empty directory, with space.
+    let offline = bucket.with_extension("away");
+    std::fs::rename(&bucket, &offline).expect("moved");
     std::fs::create_dir(&bucket).expect("a directory");
     guest.write(BYTES, &content[..MIB as usize], 0).await.expect("a write");
     hosts.wait_for_problem(2, "TIER_SILENT", &["uploads"]);
@@ -62,7 +62,7 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
         if health.contains("mounted") && health.contains("vm1") { Ok(()) } else { Err(health) }
     });
     std::fs::remove_dir(&bucket).expect("nothing went there");
-    std::fs::rename(&away, &bucket).expect("moved");
+    std::fs::rename(&offline, &bucket).expect("moved");
     let found = within("the read goes on", reading).await.expect("a read");
     assert!(found == content[..MIB as usize]);
     drop(guest);

@@ -143,9 +143,9 @@ async fn flipped_bits_in_data_are_repaired() {
         let found = written.cluster.status()["counters"]["corrupt_found"].as_u64();
         assert!(found.is_some_and(|found| found > 0), "{about}: bits were flipped and none was found");
         eventually("what reads have met is told, though no scrub is due", || {
-            let told = written.cluster.ok(&["scrub", "report"]);
-            let tells = |node: &usize| told[&format!("n{node}")]["damage"] != json!([]);
-            if nodes.iter().any(tells) { Ok(()) } else { Err(told.to_string()) }
+            let reported = written.cluster.ok(&["scrub", "report"]);
+            let tells = |node: &usize| reported[&format!("n{node}")]["damage"] != json!([]);
+            if nodes.iter().any(tells) { Ok(()) } else { Err(reported.to_string()) }
         });
     }
 }
@@ -222,9 +222,9 @@ fn files_below(dir: &Path) -> Vec<PathBuf> {
     files.into_iter().filter(holds_something).chain(below).collect()
 }
 
-/// Nobody reads what is damaged: it is found all the same, and mended from the others. After that as many others may be damaged.
+/// Nobody reads what is damaged: it is found all the same, and repaired from the others. After that as many others may be damaged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
+async fn what_rots_unread_is_found_and_repaired_by_a_scrub() {
     let mut random = Random::of_test();
     let mut written = written(&mut random, true).await;
     for nodes in [[1, 2], [3, 4], [5, 6]].into_iter().take(rounds(2) as usize) {
@@ -237,9 +237,9 @@ async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
         for superblock in [0, 64 << 10] {
             Damage::flip(&written.cluster.device(nodes[0]), superblock..superblock + 4096, 1, &mut random);
         }
-        let mended = scrub(&written.cluster);
-        assert!(mended.iter().flatten().all(|is_mended| *is_mended), "{mended:?}");
-        assert!(nodes.iter().all(|node| !mended[node - 1].is_empty()), "{nodes:?}: {mended:?}");
+        let repaired = scrub(&written.cluster);
+        assert!(repaired.iter().flatten().all(|is_repaired| *is_repaired), "{repaired:?}");
+        assert!(nodes.iter().all(|node| !repaired[node - 1].is_empty()), "{nodes:?}: {repaired:?}");
         // The subject is the volume of a shard, or the device of a superblock.
         let events = written.cluster.run(&["events"]).events();
         let (of_shards, of_devices): (Vec<&Value>, Vec<&Value>) =
@@ -251,13 +251,13 @@ async fn what_rots_unread_is_found_and_mended_by_a_scrub() {
     assert_all_there(&mut written, "after more devices than the pool tolerates were damaged, two at a time").await;
 }
 
-/// What the scrub of each node has found, when all have ended: of each damaged shard whether it was mended.
+/// What the scrub of each node has found, when all have ended: of each damaged shard whether it was repaired.
 ///
 /// A scrub gets little of a core that other tests want. So each of its steps has a deadline, and the whole has none.
 fn scrub(cluster: &Cluster) -> Vec<Vec<bool>> {
     let of_nodes = |field: &str| -> Vec<Value> {
-        let told = cluster.ok(&["scrub", "report"]);
-        (1..=6).map(|node| told[&format!("n{node}")][field].clone()).collect()
+        let reported = cluster.ok(&["scrub", "report"]);
+        (1..=6).map(|node| reported[&format!("n{node}")][field].clone()).collect()
     };
     let before = of_nodes("ended_millis");
     let have_ended = || of_nodes("ended_millis").iter().zip(&before).all(|(now, before)| now != before);
@@ -269,12 +269,13 @@ fn scrub(cluster: &Cluster) -> Vec<Vec<bool>> {
             now => Err(format!("{now:?}")),
         });
     }
-    let mended = |damage: &Value| damage.as_array().expect("a list").iter().map(|one| one["left"].is_null()).collect();
-    of_nodes("damage").iter().map(mended).collect()
+    let repaired =
+        |damage: &Value| damage.as_array().expect("a list").iter().map(|one| one["left"].is_null()).collect();
+    of_nodes("damage").iter().map(repaired).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_that_a_scrub_cannot_mend_counts_against_what_a_pool_survives() {
+async fn damage_that_a_scrub_cannot_repair_counts_against_what_a_pool_survives() {
     let mut random = Random::of_test();
     let mut written = written(&mut random, true).await;
     written.cluster.start();
@@ -291,7 +292,7 @@ async fn damage_that_a_scrub_cannot_mend_counts_against_what_a_pool_survives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scrub_mends_the_headers_from_which_a_lost_index_is_made() {
+async fn a_scrub_repairs_the_headers_from_which_a_lost_index_is_made() {
     let mut random = Random::of_test();
     let mut written = written(&mut random, true).await;
     let device = written.cluster.device(1);
@@ -307,8 +308,8 @@ async fn a_scrub_mends_the_headers_from_which_a_lost_index_is_made() {
     }
     assert!(without_header() > 0);
     written.cluster.start();
-    let mended = scrub(&written.cluster).concat();
-    assert!(!mended.is_empty() && !mended.contains(&false), "{mended:?}");
+    let repaired = scrub(&written.cluster).concat();
+    assert!(!repaired.is_empty() && !repaired.contains(&false), "{repaired:?}");
     assert_all_there(&mut written, "after headers were written anew").await;
     written.cluster.stop();
     assert_eq!(without_header(), 0);
@@ -319,15 +320,15 @@ mod soak {
 
     /// Short check: `every_shard_is_computed_though_all_are_damaged_in_different_blocks` in `data/pool`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_scrub_mends_flipped_bits_on_all_devices_at_once() {
+    async fn a_scrub_repairs_flipped_bits_on_all_devices_at_once() {
         let mut random = Random::of_test();
         let mut written = written(&mut random, true).await;
         for node in 1..=6 {
             Damage::flip(&written.cluster.device(node), written.area..written.area + (512 << 20), 30, &mut random);
         }
         written.cluster.start();
-        let mended = scrub(&written.cluster).concat();
-        assert!(mended.len() > 6 && mended.iter().all(|is_mended| *is_mended), "{mended:?}");
+        let repaired = scrub(&written.cluster).concat();
+        assert!(repaired.len() > 6 && repaired.iter().all(|is_repaired| *is_repaired), "{repaired:?}");
         for node in ["n1", "n2"] {
             written.cluster.ok(&["node", "stop", node]);
         }

@@ -38,11 +38,11 @@ async fn a_node_goes_on_without_a_lost_disk_and_takes_it_back_or_another_one() {
     let ledger = Arc::new(Mutex::new(Ledger::new(VOLUME_BYTES)));
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 24 << 20).await;
     let disk = hosts.dir(2).join("device.img");
-    let (path, away) = (disk.to_string_lossy().into_owned(), disk.with_extension("away"));
+    let (path, offline) = (disk.to_string_lossy().into_owned(), disk.with_extension("away"));
     let lost = hosts.ok(2, &["node", "show", "n2"])["device"].as_str().expect("an id").to_owned();
 
     hosts.kill(2);
-    std::fs::rename(&disk, &away).expect("unplugged");
+    std::fs::rename(&disk, &offline).expect("unplugged");
     hosts.restart(2);
     wait_until_missing(&hosts, 1, &lost, &disk);
     hosts.wait_for_state(1, 2, "up");
@@ -52,18 +52,18 @@ async fn a_node_goes_on_without_a_lost_disk_and_takes_it_back_or_another_one() {
     let refused = hosts.run(2, &["device", "add", &path]);
     assert!(refused.code != 0 && refused.stderr.contains("device.img"), "it is not back yet: {refused:?}");
 
-    std::fs::rename(&away, &disk).expect("plugged in again");
+    std::fs::rename(&offline, &disk).expect("plugged in again");
     // That it has appeared need nobody say.
     hosts.wait_until_whole(1);
     write_some(hosts.dir(2), "vm1", &ledger, &mut random, 4, 8 << 20).await;
 
     // Another disk in its place is touched by nobody who was not told to.
     hosts.kill(2);
-    std::fs::rename(&disk, &away).expect("unplugged");
+    std::fs::rename(&disk, &offline).expect("unplugged");
     std::fs::File::create(&disk).and_then(|file| file.set_len(2 << 30)).expect("a blank file");
     hosts.restart(2);
     wait_until_missing(&hosts, 1, &lost, &disk);
-    std::fs::rename(&away, &disk).expect("plugged in again");
+    std::fs::rename(&offline, &disk).expect("plugged in again");
     assert_eq!(hosts.ok(2, &["device", "add", &path])["device"], *lost, "the device that was away");
     hosts.wait_until_whole(1);
     write_some(hosts.dir(2), "vm1", &ledger, &mut random, 4, 4 << 20).await;
@@ -124,7 +124,7 @@ async fn a_new_disk_under_the_old_ones_name_takes_its_share() {
     read_back(&hosts, 1, &ledger, "from the new disk").await;
 }
 
-/// Taken for the disk, the copy would tell a taker that the journal ends where it ended then.
+/// Taken for the disk, the copy would tell a successor that the journal ends where it ended then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_copy_of_a_disk_is_refused_until_it_is_accepted() {
     let mut random = Random::of_test();

@@ -6,7 +6,7 @@ use xsan_tests::{Cluster, Random, eventually, within};
 
 const PIECE: u64 = 4 << 20;
 
-/// Writes until there is no room, or to the end; answers how far it came.
+/// Writes until there is no space, or to the end; answers how far it came.
 async fn fill(guest: &mut Guest, byte: u8, end: u64) -> u64 {
     let piece = vec![byte; PIECE as usize];
     let mut written = 0;
@@ -82,7 +82,7 @@ mod soak {
         let cluster = small();
         cluster.create_volume("vm1", "1GiB");
         let mut guest = cluster.guest("vm1").await;
-        // Two thirds of the room, in pieces that leave every segment partly alive.
+        // Two thirds of the space, in pieces that leave every segment partly alive.
         let (live, piece) = (180 << 20, 48 << 10);
         assert_eq!(fill(&mut guest, 1, live).await, live);
         let mut random = Random::new(5);

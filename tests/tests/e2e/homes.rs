@@ -27,8 +27,12 @@ async fn a_volume_becomes_as_its_policy_says() {
     assert_eq!((&made["pool"], &made["ack"]), (&"replica-3".into(), &"persisted".into()));
     cluster.ok(&["volume", "set", "vm1", "--policy", "safe"]);
     let is_compliant = || {
-        let told = cluster.run(&["compliance"]).json()[0].clone();
-        if told["state"] == "compliant" && told["pool"] == "replica-3" { Ok(()) } else { Err(told.to_string()) }
+        let reported = cluster.run(&["compliance"]).json()[0].clone();
+        if reported["state"] == "compliant" && reported["pool"] == "replica-3" {
+            Ok(())
+        } else {
+            Err(reported.to_string())
+        }
     };
     eventually("the volume is as its policy says", is_compliant);
     assert_eq!(cluster.ok(&["volume", "stat", "vm1"])["ack"], "persisted");
@@ -54,8 +58,8 @@ async fn a_volume_that_nobody_uses_moves_as_well() {
     cluster.ok(&["snapshot", "create", "vm1", "--name", "before"]);
     cluster.ok(&["volume", "set", "vm1", "--pool", "copies"]);
     eventually("only the snapshot needs the old pool", || {
-        let told = cluster.ok(&["volume", "stat", "vm1"])["pool_move"].clone();
-        if told["waits_for"].is_null() { Err(told.to_string()) } else { Ok(()) }
+        let reported = cluster.ok(&["volume", "stat", "vm1"])["pool_move"].clone();
+        if reported["waits_for"].is_null() { Err(reported.to_string()) } else { Ok(()) }
     });
     let refused = cluster.run(&["pool", "delete", "default"]);
     assert!(refused.code != 0 && refused.stderr.contains("vm1"), "{refused:?}");

@@ -178,8 +178,8 @@ async fn without_a_majority_io_waits_and_status_says_why() {
     });
     eventually("the cluster says what it waits for", || {
         let health = hosts.run(1, &["health"]);
-        let told = health.code == 3 && health.stdout.contains("METADATA_SILENT");
-        if told { Ok(()) } else { Err(format!("{health:?}")) }
+        let reported = health.code == 3 && health.stdout.contains("METADATA_SILENT");
+        if reported { Ok(()) } else { Err(format!("{health:?}")) }
     });
     assert_eq!(hosts.status(1)["health"], "stalled");
     assert!(!waiting.is_finished(), "one of three is too few to acknowledge");
@@ -235,7 +235,7 @@ async fn a_wiped_host_takes_its_old_place_and_gets_its_shards_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_disks_of_a_replacing_host_take_over_by_size_and_one_that_is_too_small_is_told_of() {
+async fn the_disks_of_a_replacing_host_take_over_by_size_and_one_that_is_too_small_is_reported() {
     let mut hosts = Hosts::with_devices_of(3, "1GiB");
     let dir = hosts.dir(3);
     let blank = |mib: u64| {
@@ -261,8 +261,8 @@ async fn the_disks_of_a_replacing_host_take_over_by_size_and_one_that_is_too_sma
     hosts.restart(3);
 
     eventually("the small disk is told of", || match hosts.run(1, &["health"]).stdout {
-        told if told.matches("DEVICE_SMALL").count() == 1 => Ok(()),
-        told => Err(told),
+        reported if reported.matches("DEVICE_SMALL").count() == 1 => Ok(()),
+        reported => Err(reported),
     });
     let devices = hosts.ok(3, &["node", "show", "n3"])["devices"].clone();
     let fits = |device: &&serde_json::Value| device["capacity"] == device["weight"];

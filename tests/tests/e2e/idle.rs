@@ -80,8 +80,8 @@ async fn idle_volumes_get_what_a_host_missed_and_nothing_moves_when_all_is_whole
     eventually("what is known is written down", || {
         // Whoever leads has it: on a busy machine that need not be n1.
         let files = [1, 2, 3].map(|at| hosts.dir(at).join("findings.json"));
-        let told = files.iter().map(|file| std::fs::read(file).unwrap_or_default());
-        let known = told.map(|told| serde_json::from_slice::<Vec<Value>>(&told).unwrap_or_default().len());
+        let reported = files.iter().map(|file| std::fs::read(file).unwrap_or_default());
+        let known = reported.map(|reported| serde_json::from_slice::<Vec<Value>>(&reported).unwrap_or_default().len());
         let known = known.max().unwrap_or(0);
         // News is written within ten seconds: an older file has all of it.
         let mut written = files.iter().filter_map(|file| file.metadata().and_then(|file| file.modified()).ok());
@@ -112,7 +112,7 @@ async fn restart_host_of_idle_volume(mut hosts: Hosts) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_that_lost_its_server_says_so_and_is_mended_without_a_client() {
+async fn a_volume_that_lost_its_server_says_so_and_is_repaired_without_a_client() {
     let mut hosts = Hosts::started(4);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
     write(&hosts, 2, "vm1").await;
@@ -155,8 +155,8 @@ async fn events_tell_when_an_idle_volume_loses_a_host_and_when_it_is_whole_again
     for (command, event) in [("stop", "redundancy_lost"), ("start", "redundancy_back")] {
         cluster.ok(&["node", command, "n3"]);
         eventually(event, || match cluster.run(&["events"]).stdout {
-            told if told.contains(event) => Ok(()),
-            told => Err(told),
+            reported if reported.contains(event) => Ok(()),
+            reported => Err(reported),
         });
     }
 }
@@ -190,7 +190,7 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
     hosts.kill(1);
     read(&hosts, 2, "vm1").await;
 
-    // n3 and n2 have what is written now; then both are lost, one after the other, before anything can be mended.
+    // n3 and n2 have what is written now; then both are lost, one after the other, before anything can be repaired.
     write(&hosts, 2, "vm1").await;
     hosts.signal(2, "TERM");
     hosts.reap(2);

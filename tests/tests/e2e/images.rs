@@ -436,7 +436,7 @@ fn outcome_of_pipe(mut from: Child, to: &mut Command) -> Outcome {
 }
 
 #[test]
-fn holes_and_zeroes_of_an_image_take_no_room() {
+fn holes_and_zeroes_of_an_image_take_no_space() {
     let cluster = Cluster::started();
     let mut bytes = vec![0; 64 * MIB];
     bytes[5 * MIB..6 * MIB].fill(1);

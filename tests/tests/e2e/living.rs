@@ -52,8 +52,8 @@ impl Site {
         self.daemons.insert(host, daemon.expect("the program starts"));
         eventually("the daemon answers", || match self.ask(host, &["status"]) {
             // It cannot serve without a pool, and says so.
-            told if [0, 3].contains(&told.code) => Ok(()),
-            told => Err(told.stderr),
+            reported if [0, 3].contains(&reported.code) => Ok(()),
+            reported => Err(reported.stderr),
         });
     }
 
@@ -66,9 +66,9 @@ impl Site {
 
     fn wait_until(&self, at: usize, host: usize, wanted: &str) {
         eventually("a host's state is seen", || {
-            let told = self.ask(at, &["node", "show", &format!("h{host}")]);
-            let is_so = told.code == 0 && told.json()["state"] == wanted;
-            if is_so { Ok(()) } else { Err(format!("{told:?}")) }
+            let reported = self.ask(at, &["node", "show", &format!("h{host}")]);
+            let is_so = reported.code == 0 && reported.json()["state"] == wanted;
+            if is_so { Ok(()) } else { Err(format!("{reported:?}")) }
         });
     }
 }
@@ -112,8 +112,8 @@ fn a_host_whose_address_has_changed_comes_back_by_itself() {
     hosts.kill(3);
     hosts.restart(2);
     eventually("its new address is known", || {
-        let told = hosts.run(1, &["node", "show", "n2"]);
-        if told.stdout.contains("10.77.0.22:7400") { Ok(()) } else { Err(format!("{told:?}")) }
+        let reported = hosts.run(1, &["node", "show", "n2"]);
+        if reported.stdout.contains("10.77.0.22:7400") { Ok(()) } else { Err(format!("{reported:?}")) }
     });
     hosts.restart(3);
     hosts.wait_until_whole(1);

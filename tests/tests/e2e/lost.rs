@@ -64,7 +64,7 @@ async fn exactly_the_blocks_are_named_of_which_no_good_copy_is_left() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_block_whose_good_copy_is_away_is_not_called_lost() {
+async fn a_block_whose_good_copy_is_offline_is_not_called_lost() {
     let (mut hosts, mut random) = (written().await, Random::of_test());
     hosts.kill(3);
     (1..=2).for_each(|node| damage(&hosts, node, &[7], &mut random));
@@ -78,14 +78,18 @@ async fn a_block_whose_good_copy_is_away_is_not_called_lost() {
 
 /// Its node runs without it. A new disk takes its place.
 fn give_up_disk(hosts: &Hosts, node: usize) {
-    let told = || hosts.run(node, &["node", "show", &format!("n{node}")]);
-    eventually("it runs without its disk", || match told() {
-        told if told.code == 0 && told.json()["state"] == "up" && told.json()["devices"][0]["missing"] == true => {
+    let reported = || hosts.run(node, &["node", "show", &format!("n{node}")]);
+    eventually("it runs without its disk", || match reported() {
+        reported
+            if reported.code == 0
+                && reported.json()["state"] == "up"
+                && reported.json()["devices"][0]["missing"] == true =>
+        {
             Ok(())
         }
-        told => Err(told.stdout),
+        reported => Err(reported.stdout),
     });
-    let (old, new) = (told().json()["device"].as_str().expect("an id").to_owned(), hosts.dir(node).join("new.img"));
+    let (old, new) = (reported().json()["device"].as_str().expect("an id").to_owned(), hosts.dir(node).join("new.img"));
     std::fs::File::create(&new).and_then(|file| file.set_len(256 << 20)).expect("a blank file");
     hosts.ok(node, &["device", "replace", &old, &new.to_string_lossy(), "--accept-data-loss", "--no-wait"]);
 }
@@ -111,11 +115,12 @@ async fn the_newest_writes_are_lost_and_never_read_as_zeroes(killed: &[usize]) {
     });
     hosts.ok(2, &["volume", "attach", "vm1"]);
     eventually("status leads with the loss", || {
-        let told = outcome(Command::new(program()).arg("--admin").arg(hosts.dir(1).join("admin.sock")).arg("status"));
-        if told.stdout.lines().next().is_some_and(|line| line.ends_with("DATA LOST")) {
+        let reported =
+            outcome(Command::new(program()).arg("--admin").arg(hosts.dir(1).join("admin.sock")).arg("status"));
+        if reported.stdout.lines().next().is_some_and(|line| line.ends_with("DATA LOST")) {
             Ok(())
         } else {
-            Err(told.stdout)
+            Err(reported.stdout)
         }
     });
     let lost = hosts.ok(1, &["volume", "lost", "vm1", "--read"]);

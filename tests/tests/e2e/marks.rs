@@ -5,7 +5,7 @@ use xsan_tests::Hosts;
 use xsan_tests::cluster::{outcome, program};
 
 #[test]
-fn a_volume_is_shared_though_a_host_is_away() {
+fn a_volume_is_shared_though_a_host_is_offline() {
     let mut hosts = Hosts::started(3);
     let shared = |hosts: &Hosts| hosts.ok(2, &["volume", "stat", "vm1"])["shared"].clone();
     hosts.kill(3);

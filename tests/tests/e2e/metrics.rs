@@ -54,16 +54,16 @@ async fn alerts_and_dashboard_ask_only_for_what_is_told() {
     guest.write(0, &[1; 4096], 0).await.expect("a write");
     // So that `xsan health` lists something.
     cluster.ok(&["job", "pause", "moves"]);
-    let told = series(&cluster.dir());
-    assert!(!told.keys().any(|name| name.contains("{job=") || name.contains(",job=")), "Prometheus reserves `job`");
-    assert!(told.keys().any(|name| name.contains(r#"kind="move""#) && name.contains(r#"exported_job="move""#)));
-    let told = families(&told);
+    let reported = series(&cluster.dir());
+    assert!(!reported.keys().any(|name| name.contains("{job=") || name.contains(",job=")), "Prometheus reserves `job`");
+    assert!(reported.keys().any(|name| name.contains(r#"kind="move""#) && name.contains(r#"exported_job="move""#)));
+    let reported = families(&reported);
     let is_of_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     for (file, text) in [("rules", RULES), ("dashboard", DASHBOARD)] {
         let asked: BTreeSet<&str> = words(text, is_of_name).filter(|word| word.starts_with("xsan_")).collect();
         assert!(asked.len() > 3, "{file}: {asked:?}");
-        let unknown: Vec<_> = asked.difference(&told).collect();
-        assert!(unknown.is_empty(), "{file}: nobody tells {unknown:?}; there is {told:?}");
+        let unknown: Vec<_> = asked.difference(&reported).collect();
+        assert!(unknown.is_empty(), "{file}: nobody tells {unknown:?}; there is {reported:?}");
     }
     serde_json::from_str::<serde_json::Value>(DASHBOARD).expect("JSON");
     let is_of_code = |c: char| c.is_ascii_uppercase() || c == '_';
@@ -89,8 +89,8 @@ async fn a_volume_has_its_figures_until_it_is_gone() {
     }
     guest.read(0, 8192).await.expect("a read");
     guest.flush().await.expect("a flush");
-    let told = series(&cluster.dir());
-    let of_vm1 = |what: &str| told.get(&format!("xsan_volume_{what}{{volume=\"vm1\",pool=\"default\"}}")).copied();
+    let reported = series(&cluster.dir());
+    let of_vm1 = |what: &str| reported.get(&format!("xsan_volume_{what}{{volume=\"vm1\",pool=\"default\"}}")).copied();
     let figures = [
         ("write_duration_seconds_count", 3.0),
         ("write_bytes_total", 12288.0),
@@ -102,7 +102,7 @@ async fn a_volume_has_its_figures_until_it_is_gone() {
         ("live_bytes", 12288.0),
     ];
     for (what, value) in figures {
-        assert_eq!(of_vm1(what), Some(value), "{what} in {told:?}");
+        assert_eq!(of_vm1(what), Some(value), "{what} in {reported:?}");
     }
     assert!(of_vm1("write_duration_seconds_sum").is_some_and(|seconds| seconds > 0.0 && seconds < 30.0));
     drop(guest);
@@ -117,8 +117,8 @@ fn the_network_hears_metrics_and_nothing_else() {
     let mut cluster = Cluster::new(&["--device-size", "1GiB", "--nodes", "1", "--metrics-listen", &free.to_string()]);
     cluster.start();
     let ask = |request: &str| ask(TcpStream::connect(free).expect("it listens"), request);
-    let told = ask("GET /metrics");
-    assert!(told.starts_with("HTTP/1.1 200") && told.contains("\nxsan_node_up{node=\"n1\"} 1\n"), "{told}");
+    let reported = ask("GET /metrics");
+    assert!(reported.starts_with("HTTP/1.1 200") && reported.contains("\nxsan_node_up{node=\"n1\"} 1\n"), "{reported}");
     for request in ["GET /", "GET /v1/status", "POST /v1/scrub", "DELETE /v1/pools/default"] {
         let refused = ask(request);
         assert!(refused.starts_with("HTTP/1.1 404"), "{request}: {refused}");
@@ -131,24 +131,25 @@ async fn who_asks_every_host_counts_nothing_twice() {
     hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB"]);
     let mut guest = hosts.connect(2, "vm1").await.expect("served");
     guest.write(0, &[1; 4096], 0).await.expect("a write");
-    let told_by =
+    let reported_by =
         |nodes: &[usize]| -> Vec<(String, f64)> { nodes.iter().flat_map(|&node| series(&hosts.dir(node))).collect() };
     // While another one begins to lead, nobody may.
     eventually("one of them tells of the cluster", || {
-        let told = told_by(&[1, 2, 3]);
-        let count = |name: &str| told.iter().filter(|(told, _)| told.starts_with(name)).count();
+        let reported = reported_by(&[1, 2, 3]);
+        let count = |name: &str| reported.iter().filter(|(reported, _)| reported.starts_with(name)).count();
         let once = ["xsan_volume_size_bytes", "xsan_volume_write_bytes_total", "xsan_pool_usable_bytes"].map(count);
         let each = ["xsan_device_capacity_bytes", "xsan_device_write_bytes_total"].map(count);
         if (once, each) == ([1; 3], [3; 2]) { Ok(()) } else { Err(format!("{once:?}, {each:?}")) }
     });
     drop(guest);
     hosts.kill(3);
-    let told_by =
+    let reported_by =
         |nodes: &[usize]| -> Vec<(String, f64)> { nodes.iter().flat_map(|&node| series(&hosts.dir(node))).collect() };
     eventually("both know that n3 is down, one tells what that means", || {
-        let told = told_by(&[1, 2]);
-        let count =
-            |name: &str, wanted: f64| told.iter().filter(|(told, at)| told.starts_with(name) && *at == wanted).count();
+        let reported = reported_by(&[1, 2]);
+        let count = |name: &str, wanted: f64| {
+            reported.iter().filter(|(reported, at)| reported.starts_with(name) && *at == wanted).count()
+        };
         let seen = (count("xsan_node_up{node=\"n3\"}", 0.0), count("xsan_health_problems{code=\"NODE_DOWN\"", 1.0));
         if seen == (2, 1) { Ok(()) } else { Err(format!("{seen:?}")) }
     });

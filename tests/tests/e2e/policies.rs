@@ -95,7 +95,7 @@ async fn flood(mut guest: Guest, bytes: usize, depth: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn guests_of_other_hosts_give_way_to_a_reservation_and_one_that_cannot_be_kept_is_told() {
+async fn guests_of_other_hosts_yield_to_a_reservation_and_one_that_cannot_be_kept_is_told() {
     let hosts = Hosts::started(3);
     hosts.ok(1, &["pool", "set", "default", "--on-full", "wait"]);
     hosts.ok(1, &["policy", "reservable", "1000000"]);
@@ -155,11 +155,11 @@ async fn a_policy_has_data_compressed_and_all_of_it_is_read_after_a_crash_and_th
         guest.write(mib * MIB, &text(mib), 0).await.expect("a write");
     }
     eventually("sealed segments are compressed", || {
-        let told = [cluster.ok(&["volume", "stat", "vm1"]), cluster.ok(&["pool", "stat", "default"])];
-        if told.iter().all(|of| of["saved_bytes"].as_u64() > Some(20 * MIB)) {
+        let reported = [cluster.ok(&["volume", "stat", "vm1"]), cluster.ok(&["pool", "stat", "default"])];
+        if reported.iter().all(|of| of["saved_bytes"].as_u64() > Some(20 * MIB)) {
             Ok(())
         } else {
-            Err(format!("{told:?}"))
+            Err(format!("{reported:?}"))
         }
     });
     assert!(cluster.ok(&["policy", "set", "small", "--no-compress"])["compress"].is_null());

@@ -64,7 +64,7 @@ async fn a_host_that_returns_after_its_rebuild_is_not_sent_what_it_still_has() {
     wait_until_n4_is_rebuilt(&hosts);
     hosts.signal(4, "CONT");
     wait_until_n4_has_its_share(&hosts, &status);
-    let bytes = |told: &Value| told.as_u64().expect("a number");
+    let bytes = |reported: &Value| reported.as_u64().expect("a number");
     let written = bytes(&n4(&hosts)["devices"][0]["io"]["write_bytes"]) - bytes(&before["io"]["write_bytes"]);
     println!("{written} bytes were written anew, {} were held", before["used"]);
     assert!(written < bytes(&before["used"]) / 4, "{written} bytes were written anew: {before}");
@@ -87,8 +87,8 @@ async fn a_host_that_returns_full_of_garbage_of_idle_volumes_gets_its_share() {
     hosts.reap(1);
     hosts.restart(1);
     eventually("nobody needs to look after the volume", || match hosts.run(2, &["volume", "list"]) {
-        told if told.code == 0 && told.json()[0]["redundancy"] == "whole" => Ok(()),
-        told => Err(told.stdout),
+        reported if reported.code == 0 && reported.json()[0]["redundancy"] == "whole" => Ok(()),
+        reported => Err(reported.stdout),
     });
     hosts.restart(4);
     wait_until_n4_has_its_share(&hosts, &status);
@@ -118,7 +118,7 @@ async fn deleted_data_on_a_returning_host_does_not_make_the_pool_look_full() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_that_is_away_while_another_returns_is_not_called_rebuilt() {
+async fn a_host_that_is_offline_while_another_returns_is_not_called_rebuilt() {
     let mut hosts = hosts_with_volume("2GiB");
     fill(&hosts, 32 * MIB, 7).await;
     hosts.kill(4);
@@ -183,8 +183,8 @@ async fn a_disk_that_cannot_be_read_is_noticed_and_rebuilt_though_nobody_uses_it
     assert_eq!(hosts.run(1, &["what-if", "--lose", "n3"]).json()["survives"], false);
     hosts.ok(1, &["job", "resume", "moves"]);
     eventually("another host may be lost", || match hosts.run(1, &["what-if", "--lose", "n3"]) {
-        told if told.json()["survives"] == true => Ok(()),
-        told => Err(format!("{} {}", told.stdout, hosts.status(1)["jobs"])),
+        reported if reported.json()["survives"] == true => Ok(()),
+        reported => Err(format!("{} {}", reported.stdout, hosts.status(1)["jobs"])),
     });
     hosts.kill(3);
     expect(&hosts, 64 * MIB, 7).await;
@@ -212,7 +212,7 @@ fn a_disk_without_superblocks_is_counted_on_when_they_are_back_and_not_when_they
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_was_given_up_is_told_of_as_such() {
+async fn a_disk_that_was_given_up_is_reported_as_such() {
     let mut hosts = hosts_with_volume("256MiB");
     hosts.ok(1, &["job", "pause", "moves"]);
     let (device, aside) = (n4(&hosts)["device"].clone(), hosts.dir(4).join("aside"));
@@ -221,8 +221,8 @@ async fn a_disk_that_was_given_up_is_told_of_as_such() {
     hosts.restart(4);
     let health_says = |words: &str| {
         eventually(words, || match hosts.run(4, &["health"]).stdout {
-            told if told.contains(words) && !told.contains("NODE_") => Ok(()),
-            told => Err(told),
+            reported if reported.contains(words) && !reported.contains("NODE_") => Ok(()),
+            reported => Err(reported),
         });
     };
     health_says("when the disk is back");
@@ -258,7 +258,7 @@ fn add_disk(hosts: &Hosts, node: usize) {
 /// What the volume has before a host is lost.
 const BEFORE: u64 = 256 * MIB;
 
-/// While moves are paused, the guest takes all room that the hosts but n4 have.
+/// While moves are paused, the guest takes all space that the hosts but n4 have.
 async fn fill_up_and_resume(hosts: &Hosts) {
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
     let writes = tokio::spawn(async move {
@@ -269,8 +269,8 @@ async fn fill_up_and_resume(hosts: &Hosts) {
     });
     tokio::task::block_in_place(|| {
         eventually("a write waits for n4 or is refused", || match hosts.run(1, &["health"]).stdout {
-            told if writes.is_finished() || told.contains("WRITES_WAIT_FOR_REDUNDANCY") => Ok(()),
-            told => Err(told),
+            reported if writes.is_finished() || reported.contains("WRITES_WAIT_FOR_REDUNDANCY") => Ok(()),
+            reported => Err(reported),
         });
     });
     writes.abort();
@@ -284,13 +284,13 @@ async fn a_drained_host_is_named_when_room_is_short() {
     assert!(!hosts.run(1, &["health"]).stdout.contains("NODE_DRAINED"));
     fill(&hosts, 370 * MIB, 7).await;
     eventually("health names it", || match hosts.run(1, &["health"]).stdout {
-        told if told.contains("xsan node drain n4 --cancel") => Ok(()),
-        told => Err(told),
+        reported if reported.contains("xsan node drain n4 --cancel") => Ok(()),
+        reported => Err(reported),
     });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rebuild_that_lacks_room_says_so_and_goes_on_with_new_disks() {
+async fn a_rebuild_that_lacks_space_says_so_and_goes_on_with_new_disks() {
     let mut hosts = hosts_with_volume("256MiB");
     fill(&hosts, BEFORE, 7).await;
     hosts.wait_until_whole(1);
@@ -299,12 +299,12 @@ async fn a_rebuild_that_lacks_room_says_so_and_goes_on_with_new_disks() {
     hosts.kill(4);
     fill_up_and_resume(&hosts).await;
     eventually("the rebuild says why it waits", || match hosts.run(1, &["health"]).stdout {
-        told if told.contains("the destination is full") && told.contains("add a host") => Ok(()),
-        told => Err(told),
+        reported if reported.contains("the destination is full") && reported.contains("add a host") => Ok(()),
+        reported => Err(reported),
     });
     eventually("NODE_DOWN says that the rebuild waits", || match hosts.run(1, &["health"]).stdout {
-        told if told.contains("the rebuild is waiting") && !told.contains("node drain n4") => Ok(()),
-        told => Err(told),
+        reported if reported.contains("the rebuild is waiting") && !reported.contains("node drain n4") => Ok(()),
+        reported => Err(reported),
     });
     (1..=3).for_each(|node| add_disk(&hosts, node));
     eventually("all is whole, and there is room again", || match hosts.status(1) {
@@ -370,7 +370,7 @@ mod soak {
 
     /// Short check: `survival::damage_that_a_read_cannot_repair_is_reported_and_the_offline_host_is_not_discarded`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn damage_that_a_rebuild_meets_is_told_and_mended_when_the_lost_host_returns() {
+    async fn damage_that_a_rebuild_meets_is_told_and_repaired_when_the_lost_host_returns() {
         let mut hosts = hosts_with_volume("384MiB");
         // So many segments that some lie on both n1 and n4.
         fill(&hosts, 256 * MIB, 7).await;
@@ -379,17 +379,17 @@ mod soak {
         hosts.wait_until_whole(1);
         let area = 384 * MIB - hosts.ok(1, &["node", "show", "n1"])["capacity"].as_u64().expect("a number");
         Damage::flip(&hosts.dir(1).join("device.img"), area..u64::MAX, 600, &mut Random::of_test());
-        // Of each damaged shard of n1 whether it was mended. No scrub is due.
-        let mended = |hosts: &Hosts| -> Vec<bool> {
+        // Of each damaged shard of n1 whether it was repaired. No scrub is due.
+        let repaired = |hosts: &Hosts| -> Vec<bool> {
             let damage = hosts.ok(1, &["scrub", "report"])["n1"]["damage"].clone();
             damage.as_array().into_iter().flatten().map(|one| one["left"].is_null()).collect()
         };
         hosts.kill(4);
         hosts.wait_for_problem(1, "DATA_DAMAGED", &[]);
         hosts.restart(4);
-        eventually("it is mended", || match mended(&hosts) {
-            mended if !mended.is_empty() && !mended.contains(&false) => Ok(()),
-            mended => Err(format!("{mended:?}")),
+        eventually("it is mended", || match repaired(&hosts) {
+            repaired if !repaired.is_empty() && !repaired.contains(&false) => Ok(()),
+            repaired => Err(format!("{repaired:?}")),
         });
         expect(&hosts, 256 * MIB, 7).await;
     }
@@ -410,12 +410,12 @@ mod soak {
             hosts.restart(node);
             let mut device = String::new();
             eventually("it runs without its disk", || {
-                let told = hosts.ok(1, &["node", "show", &format!("n{node}")]);
-                told["device"].as_str().expect("an id").clone_into(&mut device);
-                if told["state"] == "up" && told["devices"][0]["missing"] == true {
+                let reported = hosts.ok(1, &["node", "show", &format!("n{node}")]);
+                reported["device"].as_str().expect("an id").clone_into(&mut device);
+                if reported["state"] == "up" && reported["devices"][0]["missing"] == true {
                     Ok(())
                 } else {
-                    Err(told.to_string())
+                    Err(reported.to_string())
                 }
             });
             device
@@ -437,19 +437,19 @@ mod soak {
         });
     }
 
-    /// Short check: `a_rebuild_turns_back_when_its_device_returns_but_not_without_end` in `raft-meta`.
+    /// Short check: `a_rebuild_reverts_when_its_device_returns_but_not_without_end` in `raft-meta`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_rebuild_that_lacks_room_turns_back_when_its_host_returns() {
+    async fn a_rebuild_that_lacks_space_reverts_when_its_host_returns() {
         let mut hosts = hosts_with_volume("256MiB");
         fill(&hosts, BEFORE, 7).await;
         hosts.wait_until_whole(1);
         let raw_bytes = hosts.status(1)["pools"][0]["raw_bytes"].clone();
         hosts.kill(4);
         eventually("n4 is set aside", || match n4(&hosts) {
-            told if told["devices"][0]["state"] != "in" => Ok(()),
-            told => Err(told["rebuild"].to_string()),
+            reported if reported["devices"][0]["state"] != "in" => Ok(()),
+            reported => Err(reported["rebuild"].to_string()),
         });
-        // Within the two seconds before the rebuild is planned. On a machine too slow for that it finds room.
+        // Within the two seconds before the rebuild is planned. On a machine too slow for that it finds space.
         hosts.ok(1, &["job", "pause", "moves"]);
         fill_up_and_resume(&hosts).await;
         eventually("the rebuild is planned", || match hosts.status(1) {

@@ -12,7 +12,7 @@ const UNAVAILABLE: i32 = 7;
 const CORRUPT: i32 = 9;
 
 /// The longest that somebody waits to be told that a server says nothing.
-const TOLD_WITHIN: Duration = Duration::from_secs(150);
+const REPORTED_WITHIN: Duration = Duration::from_secs(150);
 
 /// A volume with backups at a place of its own, and changes since.
 struct Case<'a> {
@@ -201,11 +201,11 @@ async fn whoever_uses_a_server_that_goes_on_failing_is_told_what_to_do() {
                 scope.spawn(move || {
                     let begun = Instant::now();
                     let outcome = case.run(&arguments);
-                    let told = format!("{command}, {fault:?}, after {:?}: {outcome:?}", begun.elapsed());
-                    assert_eq!(outcome.code, code, "{told}");
-                    assert!(code == 0 || outcome.stderr.contains(what) && outcome.stderr.contains(next), "{told}");
-                    assert!(begun.elapsed() < TOLD_WITHIN, "{told}");
-                    println!("{told}");
+                    let reported = format!("{command}, {fault:?}, after {:?}: {outcome:?}", begun.elapsed());
+                    assert_eq!(outcome.code, code, "{reported}");
+                    assert!(code == 0 || outcome.stderr.contains(what) && outcome.stderr.contains(next), "{reported}");
+                    assert!(begun.elapsed() < REPORTED_WITHIN, "{reported}");
+                    println!("{reported}");
                 });
             }
         }

@@ -71,7 +71,7 @@ mod previous_release {
 mod soak {
     use super::*;
 
-    /// Short check: `a_taker_calls_flushed_rows_lost_whose_hosts_were_replaced` in `lsm-block`.
+    /// Short check: `a_successor_calls_flushed_rows_lost_whose_hosts_were_replaced` in `lsm-block`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn flushed_writes_never_revert_when_their_server_and_another_host_are_replaced() {
         let mut hosts = Hosts::with_devices_of(5, "512MiB");

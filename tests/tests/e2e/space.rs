@@ -51,7 +51,7 @@ async fn delete_gives_space_back_at_once() {
 
 /// Full is an ordinary state: the guest is told, what was written stays, and the status says what helps.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_pool_says_so_and_goes_on_when_there_is_room() {
+async fn a_full_pool_says_so_and_goes_on_when_there_is_space() {
     let mut cluster = Cluster::new(&["--device-size", "64MiB"]);
     cluster.start();
     for name in ["vm1", "vm2"] {
@@ -74,7 +74,7 @@ async fn a_full_pool_says_so_and_goes_on_when_there_is_room() {
     });
     assert_eq!(cluster.ok(&["volume", "stat", "vm2"])["condition"]["code"], "POOL_FULL", "although it has not written");
     assert_eq!(guest.read(written - 4096, 4096).await.expect("reads go on"), vec![0xa5; 4096]);
-    // It could be had back, if nobody needed its room.
+    // It could be had back, if nobody needed its space.
     cluster.ok(&["volume", "delete", "vm1", "--yes", "--force"]);
     cluster.wait_until_whole();
     within("there is room again", other.write(1 << 20, &[8; 1 << 20], 0)).await.expect("a write");
@@ -110,7 +110,7 @@ async fn segments_without_live_blocks_are_freed_after_a_checkpoint() {
     assert_eq!(guest.read(0, 4 << 20).await.expect("a read"), vec![0; 4 << 20]);
 }
 
-/// A node that was away while a volume was deleted frees it when it returns; a start after a kill frees what was left.
+/// A node that was offline while a volume was deleted frees it when it returns; a start after a kill frees what was left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_missed_a_delete_frees_it_when_it_returns() {
     let mut random = Random::of_test();

@@ -66,9 +66,9 @@ async fn a_copy_of_a_node_that_runs_ends_with_an_error_and_the_original_goes_on(
         set(&clone, "address", &address);
         let refused = run(&clone);
         assert!(refused.code != 0 && refused.code != 124, "{refused:?}");
-        let told = format!("{}{}", refused.stderr, refused.stdout);
+        let reported = format!("{}{}", refused.stderr, refused.stdout);
         for words in ["n3 is already running", &setting(&hosts.dir(3), "address"), "copy of its files", "node join"] {
-            assert!(told.contains(words), "{words}: {told}");
+            assert!(reported.contains(words), "{words}: {reported}");
         }
     }
     guest.write(4096, &[8; 4096], 0).await.expect("the original serves");
@@ -97,8 +97,8 @@ async fn a_device_of_another_cluster_or_node_is_refused_and_not_touched() {
         std::fs::write(&settings, format!("{}{before}", config(&stray))).expect("settings");
         hosts.restart(3);
         eventually("the node runs without it", || match hosts.run(3, &["health"]).stdout {
-            told if told.contains(why) && told.contains("stray.img") => Ok(()),
-            told => Err(told),
+            reported if reported.contains(why) && reported.contains("stray.img") => Ok(()),
+            reported => Err(reported),
         });
         hosts.kill(3);
         assert!(head_of(&stray) == head, "it was not touched");

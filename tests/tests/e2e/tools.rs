@@ -163,9 +163,10 @@ fn qemu_io_is_obeyed_with_all_its_flags() {
     let uri = uri(&cluster, "vm1");
     let run = |commands: &[&str]| {
         let arguments: Vec<&str> = commands.iter().flat_map(|command| ["-c", command]).collect();
-        let told = outcome(tool("qemu-io").args(["-f", "raw", &uri]).args(arguments));
-        let is_well = told.code == 0 && !["failed", "error", "rror:"].iter().any(|word| told.stdout.contains(word));
-        assert!(is_well && told.stderr.is_empty(), "{told:?}");
+        let reported = outcome(tool("qemu-io").args(["-f", "raw", &uri]).args(arguments));
+        let is_well =
+            reported.code == 0 && !["failed", "error", "rror:"].iter().any(|word| reported.stdout.contains(word));
+        assert!(is_well && reported.stderr.is_empty(), "{reported:?}");
     };
     run(&commands);
     cluster.ok(&["node", "stop", "n2", "--crash"]);

@@ -52,7 +52,7 @@ async fn a_deleted_volume_comes_back_with_its_content_and_its_snapshots() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_room_of_a_volume_in_the_trash_is_free_when_somebody_says_so() {
+async fn the_space_of_a_volume_in_the_trash_is_free_when_somebody_says_so() {
     let cluster = Cluster::started();
     let before = cluster.used_bytes();
     cluster.create_volume("vm1", "64MiB");
@@ -89,7 +89,7 @@ async fn a_parent_waits_in_the_trash_until_its_clone_needs_it_no_more() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guests_get_the_room_of_what_was_deleted_first_and_no_more_than_they_need() {
+async fn guests_get_the_space_of_what_was_deleted_first_and_no_more_than_they_need() {
     let mut cluster = Cluster::new(&["--device-size", "256MiB"]);
     cluster.start();
     let usable = cluster.ok(&["pool", "list"])[0]["usable_bytes"].as_u64().expect("it is known");

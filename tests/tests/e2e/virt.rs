@@ -100,7 +100,7 @@ fn a_host_without_libvirt_is_told_what_to_install() {
 }
 
 #[test]
-fn guests_that_were_paused_when_their_disk_was_away_go_on() {
+fn guests_that_were_paused_when_their_disk_was_offline_go_on() {
     let cluster = Cluster::started();
     let programs = with_virsh(&cluster);
     let (path, state) = (path_with(&programs), programs.join("state"));

@@ -64,9 +64,9 @@ async fn a_stretched_cluster_keeps_every_write_when_a_room_is_lost() {
     let pool = ok(&hosts, 1, "pool stat two");
     assert_eq!(pool["zones"], serde_json::json!(["a", "b"]));
     assert_eq!(pool["rebuild_covers"], "device", "b has no spare host: {pool}");
-    for room in ["--lose n1 --lose n4 --lose n6", "--lose n2 --lose n5"] {
+    for space in ["--lose n1 --lose n4 --lose n6", "--lose n2 --lose n5"] {
         eventually("a room can be lost", || {
-            Some(run(&hosts, 1, &format!("what-if {room}")))
+            Some(run(&hosts, 1, &format!("what-if {space}")))
                 .filter(|it| it.code != 0)
                 .map_or(Ok(()), |it| Err(it.stdout))
         });

@@ -127,8 +127,8 @@ impl Storage {
             let _ = control::unmap_abandoned(&self.env, &name, UNOPENED_FOR).await;
         }
         let pool = self.pool(&status)?;
-        let total = pool.room.limit_bytes.or(pool.room.usable_bytes).unwrap_or(0);
-        let free = pool.room.free_bytes.or(pool.room.limit_bytes.and(pool.room.rebuildable_free_bytes));
+        let total = pool.space.limit_bytes.or(pool.space.usable_bytes).unwrap_or(0);
+        let free = pool.space.free_bytes.or(pool.space.limit_bytes.and(pool.space.rebuildable_free_bytes));
         let stored =
             status.volumes.iter().filter(|volume| volume.pool == pool.name).filter_map(|volume| volume.stored_bytes);
         Ok(Usage { active: true, total, free: free.unwrap_or_else(|| total.saturating_sub(stored.sum())).min(total) })

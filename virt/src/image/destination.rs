@@ -1,8 +1,8 @@
 //! A volume that is being filled. It is marked as incomplete until all its data is flushed (docs/design/ownership.md#incomplete-volumes).
 
 use super::copy::{Disk, Piece, REQUESTS, flush, wait};
-use super::room;
 use super::source::{WHOLE_DISK, mapped};
+use super::space;
 use super::volume::{NewVolume, check_key, of_volume, open, settled, with_clients};
 use crate::{Error, error};
 use std::time::Duration;
@@ -163,7 +163,7 @@ impl Destination {
     /// Writes all pieces and flushes them, unless they would fill the pool. The volume grows if data lies beyond its end.
     pub async fn write(&mut self, pieces: Receiver<Piece>) -> Result<(), Error> {
         let (client, volume, (sender, fitting)) = (self.client.clone(), self.volume.clone(), mpsc::channel(REQUESTS));
-        tokio::try_join!(room::forward(&client, &volume, pieces, sender), self.write_all(fitting)).map(drop)
+        tokio::try_join!(space::forward(&client, &volume, pieces, sender), self.write_all(fitting)).map(drop)
     }
 
     async fn write_all(&mut self, mut pieces: Receiver<Piece>) -> Result<(), Error> {

@@ -19,8 +19,8 @@ mod partitions;
 mod qcow;
 mod qemu;
 mod raw;
-mod room;
 mod source;
+mod space;
 mod target;
 mod vhdx;
 mod vmdk;
@@ -32,7 +32,7 @@ pub use self::export::{Export, ExportOptions, Exported};
 pub use self::format::Format;
 pub use self::import::{Event, Import, ImportOptions, Observer};
 pub use self::origin::Origin;
-pub use self::room::spare_bytes;
+pub use self::space::spare_bytes;
 pub use self::volume::{NewVolume, of_volume, open};
 
 use crate::{Error, error};

@@ -265,7 +265,7 @@ fn pool_state(pool: &PoolStatus) -> String {
 }
 
 fn committed(pool: &PoolStatus) -> String {
-    pool.room.committed_percent.map_or_else(|| "unknown".to_owned(), |percent| format!("{percent} %"))
+    pool.space.committed_percent.map_or_else(|| "unknown".to_owned(), |percent| format!("{percent} %"))
 }
 
 /// The volumes of an index pool and their data are counted in the row of its data pool.
@@ -280,13 +280,13 @@ const POOLS: &[Column<PoolStatus>] = &[
     text("survives", survives),
     text("state", pool_state),
     number("volumes", |it| unless_index(it, it.volumes)),
-    number("free", |it| known(it.room.free_bytes)),
+    number("free", |it| known(it.space.free_bytes)),
     number("safe free", rebuildable_free),
 ];
 
 /// What can still be written while a loss can be rebuilt.
 fn rebuildable_free(pool: &PoolStatus) -> String {
-    pool.room.rebuild_covers.map_or_else(|| "-".to_owned(), |_| known(pool.room.rebuildable_free_bytes))
+    pool.space.rebuild_covers.map_or_else(|| "-".to_owned(), |_| known(pool.space.rebuildable_free_bytes))
 }
 
 /// The long table, with all figures of space usage.
@@ -301,12 +301,12 @@ pub(super) fn pool_list(pools: &[PoolStatus]) {
         text("state", pool_state),
         number("volumes", |it| unless_index(it, it.volumes)),
         number("committed", |it| unless_index(it, committed(it))),
-        number("raw", |it| known(it.room.raw_bytes)),
-        number("usable", |it| known(it.room.usable_bytes)),
-        number("live", |it| unless_index(it, known(it.room.live_bytes))),
-        number("saved", |it| unless_index(it, known(it.room.saved_bytes))),
-        number("garbage", |it| unless_index(it, known(it.room.garbage_bytes))),
-        number("free", |it| known(it.room.free_bytes)),
+        number("raw", |it| known(it.space.raw_bytes)),
+        number("usable", |it| known(it.space.usable_bytes)),
+        number("live", |it| unless_index(it, known(it.space.live_bytes))),
+        number("saved", |it| unless_index(it, known(it.space.saved_bytes))),
+        number("garbage", |it| unless_index(it, known(it.space.garbage_bytes))),
+        number("free", |it| known(it.space.free_bytes)),
         number("safe free", rebuildable_free),
     ];
     rows(pools, COLUMNS);
@@ -314,7 +314,7 @@ pub(super) fn pool_list(pools: &[PoolStatus]) {
 }
 
 pub(super) fn pool(pool: &PoolStatus) {
-    let room = &pool.room;
+    let space = &pool.space;
     line!("pool       {}", pool.name);
     line!("scheme     {}", pool.scheme);
     line!("class      {}", pool.classes_in_text());
@@ -323,31 +323,31 @@ pub(super) fn pool(pool: &PoolStatus) {
     }
     line!("survives   {}", survives(pool));
     line!("state      {}", pool_state(pool));
-    line!("raw        {}", known(room.raw_bytes));
-    line!("reserved   {}", known(room.reserved_bytes));
-    line!("unusable   {}", known(room.unusable_bytes));
-    line!("usable     {}", known(room.usable_bytes));
-    line!("live       {}", known(room.live_bytes));
-    if let Some(bytes) = room.saved_bytes.filter(|bytes| *bytes > 0) {
+    line!("raw        {}", known(space.raw_bytes));
+    line!("reserved   {}", known(space.reserved_bytes));
+    line!("unusable   {}", known(space.unusable_bytes));
+    line!("usable     {}", known(space.usable_bytes));
+    line!("live       {}", known(space.live_bytes));
+    if let Some(bytes) = space.saved_bytes.filter(|bytes| *bytes > 0) {
         line!("saved      {} by compression", format_bytes(bytes));
     }
-    line!("garbage    {}", known(room.garbage_bytes));
-    line!("snapshots  {}", known(room.snapshot_bytes));
-    if let Some(bytes) = room.cold_bytes.filter(|bytes| *bytes > 0) {
+    line!("garbage    {}", known(space.garbage_bytes));
+    line!("snapshots  {}", known(space.snapshot_bytes));
+    if let Some(bytes) = space.cold_bytes.filter(|bytes| *bytes > 0) {
         line!("cold       {}: see `xsan tier status`", format_bytes(bytes));
     }
-    if let Some(bytes) = room.trash_bytes.filter(|bytes| *bytes > 0) {
+    if let Some(bytes) = space.trash_bytes.filter(|bytes| *bytes > 0) {
         line!("trash      {}: see `xsan volume trash`", format_bytes(bytes));
     }
-    line!("free       {}", known(room.free_bytes));
-    if let Some(unit) = room.rebuildable_loss() {
-        let (free, all) = (known(room.rebuildable_free_bytes), known(room.rebuildable_bytes));
+    line!("free       {}", known(space.free_bytes));
+    if let Some(unit) = space.rebuildable_loss() {
+        let (free, all) = (known(space.rebuildable_free_bytes), known(space.rebuildable_bytes));
         line!("safe free  {free} of {all}, so that a lost {unit} can be rebuilt");
     } else if pool.tolerates > 0 {
         line!("safe free  not applicable: there is no spare {} or disk to rebuild onto", pool.failure_domain);
     }
-    match (pool.rebuild_reserve, room.limit_bytes) {
-        (_, Some(bytes)) if room.rebuildable_bytes.is_none_or(|rebuildable| rebuildable < bytes) => {
+    match (pool.rebuild_reserve, space.limit_bytes) {
+        (_, Some(bytes)) if space.rebuildable_bytes.is_none_or(|rebuildable| rebuildable < bytes) => {
             line!("limit      {}, as before the rebuild reserve was used or has shrunk", format_bytes(bytes));
         }
         (_, Some(bytes)) => line!("limit      {}; the rest is the rebuild reserve", format_bytes(bytes)),
@@ -356,9 +356,9 @@ pub(super) fn pool(pool: &PoolStatus) {
         }
         (false, None) => {}
     }
-    line!("volumes    {} (total size {})", pool.volumes, known(room.volume_bytes));
+    line!("volumes    {} (total size {})", pool.volumes, known(space.volume_bytes));
     line!("committed  {} of the usable space", committed(pool));
-    if let Some(bytes @ 1..) = room.space_reservation_bytes {
+    if let Some(bytes @ 1..) = space.space_reservation_bytes {
         line!("promised   {} in space reservations", format_bytes(bytes));
     }
     line!("on full    {}", pool.on_full);

@@ -119,7 +119,7 @@ pub(super) async fn set(
 
 /// What does not fit stays there.
 async fn warn_if_short_of_space(client: &Client, tier: &TierInfo) -> Result<(), Failure> {
-    let free = client.status().await?.pool(&tier.pool).ok().and_then(|pool| pool.room.free_bytes);
+    let free = client.status().await?.pool(&tier.pool).ok().and_then(|pool| pool.space.free_bytes);
     if let Some(free) = free.filter(|free| *free < tier.recall_bytes()) {
         let (needed, free) = (format_bytes(tier.recall_bytes()), format_bytes(free));
         output::warning!("the recall needs up to {needed}, but only {free} is free; the rest waits for free space");

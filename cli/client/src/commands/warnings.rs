@@ -39,7 +39,7 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
 
 /// The free space of a volume's pool, if it is known to be less than `bytes`.
 pub(super) async fn free_space_below(client: &Client, volume: &VolumeInfo, bytes: u64) -> Option<u64> {
-    client.status().await.ok()?.pool(&volume.pool).ok()?.room.free_bytes.filter(|free| *free < bytes)
+    client.status().await.ok()?.pool(&volume.pool).ok()?.space.free_bytes.filter(|free| *free < bytes)
 }
 
 /// A remark to append if a volume already has more live data than `quota`; otherwise empty.

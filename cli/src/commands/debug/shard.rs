@@ -30,14 +30,14 @@ pub(super) fn scan(image: &Image, block: &Superblock, volume: Option<VolumeId>, 
         if volume.is_some_and(|volume| volume != shard.segment.volume) {
             continue;
         }
-        let whole = verify.then(|| is_whole(image, &entry));
+        let whole = verify.then(|| is_intact(image, &entry));
         let ShardEntry { bytes, allocation, extents, .. } = entry;
         found.push(FoundShard { shard, bytes, allocation, extents, whole });
     }
     found
 }
 
-pub(super) fn is_whole(image: &Image, entry: &ShardEntry) -> bool {
+pub(super) fn is_intact(image: &Image, entry: &ShardEntry) -> bool {
     let mut hasher = blake3::Hasher::new();
     let mut at = 0;
     while at < entry.bytes {

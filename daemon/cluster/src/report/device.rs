@@ -32,13 +32,13 @@ pub struct DeviceReport {
 }
 
 impl DeviceReport {
-    /// Whether it takes no new shards, for want of room on it or below it.
+    /// Whether it takes no new shards, for want of space on it or below it.
     pub fn is_full(&self) -> bool {
         self.lacks_room || is_full(self.capacity, self.used)
     }
 }
 
-/// Whether new data finds no room on a device. (One that is nearly so may hold garbage: cleaning begins there.)
+/// Whether new data finds no space on a device. (One that is nearly so may hold garbage: cleaning begins there.)
 pub fn is_full(capacity: u64, used: u64) -> bool {
     capacity > 0 && !has_space(capacity, used)
 }

@@ -33,16 +33,16 @@ pub(super) fn total(cx: &Context) -> Markup {
 }
 
 pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
-    let room = &pool.room;
-    let elsewhere = room.saved_bytes.unwrap_or(0).saturating_add(room.cold_bytes.unwrap_or(0));
+    let space = &pool.space;
+    let elsewhere = space.saved_bytes.unwrap_or(0).saturating_add(space.cold_bytes.unwrap_or(0));
     let parts = [
-        ("live", "Live", room.live_bytes.map(|live| live.saturating_sub(elsewhere))),
-        ("snapshots", "Snapshots", room.snapshot_bytes),
-        ("garbage", "Garbage", room.garbage_bytes),
-        ("trash", "Trash", room.trash_bytes),
+        ("live", "Live", space.live_bytes.map(|live| live.saturating_sub(elsewhere))),
+        ("snapshots", "Snapshots", space.snapshot_bytes),
+        ("garbage", "Garbage", space.garbage_bytes),
+        ("trash", "Trash", space.trash_bytes),
     ];
     let amounts = parts.map(|(class, _, amount)| (class, amount.unwrap_or(0)));
-    let capacity = room.usable_bytes.map(|usable| usable.min(room.limit_bytes.unwrap_or(u64::MAX)));
+    let capacity = space.usable_bytes.map(|usable| usable.min(space.limit_bytes.unwrap_or(u64::MAX)));
     let forecast = cx.forecasts.iter().find(|forecast| forecast.pool == pool.name);
     let is_of_space = |problem: &&Problem| {
         matches!(problem.code, HealthCode::NEARFULL | HealthCode::POOL_FULL)
@@ -56,7 +56,7 @@ pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
     let others: Vec<&str> = cx.status.pools.iter().filter(shares).map(|other| other.name.as_str()).collect();
     html! {
         p.usage {
-            @match (capacity, room.free_bytes) {
+            @match (capacity, space.free_bytes) {
                 (Some(usable), Some(free)) => {
                     span { strong { (format_bytes(free)) } " free of " (format_bytes(usable)) }
                     span.muted { (percent(usable.saturating_sub(free), usable)) " % used" }
@@ -67,7 +67,7 @@ pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
         div class=[shortage.map(|tone| format!("short {}", tone.class()))] { (bar(&amounts, capacity.unwrap_or(u64::MAX))) }
         ul.legend {
             @for (class, label, amount) in parts { li { span.swatch.(class) {} span.muted { (label) } (bytes(amount)) } }
-            li { span.swatch {} span.muted { "Free" } (bytes(room.free_bytes)) }
+            li { span.swatch {} span.muted { "Free" } (bytes(space.free_bytes)) }
         }
         p.muted.small {
             @match forecast {
@@ -79,16 +79,16 @@ pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
             }
             @if !others.is_empty() { " It shares its disks, and so its free space, with " (xsan_api::text::names(&others)) "." }
             @if elsewhere > 0 { " Compression and the cold tier save " (format_bytes(elsewhere)) " of live data." }
-            @if room.space_reservation_bytes > Some(0) { " Its volumes reserve " (bytes(room.space_reservation_bytes)) "." }
+            @if space.space_reservation_bytes > Some(0) { " Its volumes reserve " (bytes(space.space_reservation_bytes)) "." }
         }
-        @if let Some(unit) = room.rebuildable_loss() {
+        @if let Some(unit) = space.rebuildable_loss() {
             p.muted.small {
-                "Safe free space: " (bytes(room.rebuildable_free_bytes)) " of " (bytes(room.rebuildable_bytes))
+                "Safe free space: " (bytes(space.rebuildable_free_bytes)) " of " (bytes(space.rebuildable_bytes))
                 ", so that a lost " (unit) " can be rebuilt."
                 @if let Some(seconds) = forecast.and_then(|it| it.rebuildable_for_seconds).filter(|seconds| *seconds > 0) {
                     " It lasts for " (in_words(seconds)) "."
                 }
-                @if let Some(limit) = room.limit_bytes { " The rebuild reserve limits the pool to " (format_bytes(limit)) "." }
+                @if let Some(limit) = space.limit_bytes { " The rebuild reserve limits the pool to " (format_bytes(limit)) "." }
             }
         }
     }

@@ -56,7 +56,7 @@ fn pool(cx: &Context, pool: &PoolStatus, is_in_list: bool) -> Markup {
         (fact("Survives", survives))
         (fact("Volumes", html! {
             a href=(route!("/volumes?q={}", pool.name)) { (counted(pool.volumes, "volume")) }
-            @if let Some(percent) = pool.room.committed_percent { " " span.muted { "(" (percent) " % of the space is provisioned)" } }
+            @if let Some(percent) = pool.space.committed_percent { " " span.muted { "(" (percent) " % of the space is provisioned)" } }
         }))
         (fact("Default policy", pool.policy.as_deref().unwrap_or("none")))
         (fact("Encryption", if pool.encrypt { "required for all volumes" } else { "not required" }))

@@ -271,7 +271,7 @@ pub(super) fn single_voter(seen: &Seen<'_>, found: &mut Vec<Problem>) {
 
 pub(super) fn stalled_pools(seen: &Seen<'_>, found: &mut Vec<Problem>) {
     for pool in seen.pools.iter().filter(|pool| is_stalled(pool, seen.volumes)) {
-        let (name, away, needed) = (&pool.name, pool.away.join(", "), pool.needed_back);
+        let (name, offline, needed) = (&pool.name, pool.away.join(", "), pool.needed_back);
         let limit = match pool.tolerates {
             0 => "has no redundancy".to_owned(),
             count => format!("tolerates only {}", counted(count, format!("failed {}", pool.failure_domain))),
@@ -288,7 +288,7 @@ pub(super) fn stalled_pools(seen: &Seen<'_>, found: &mut Vec<Problem>) {
             _ => "they".to_owned(),
         };
         let text = format!(
-            "pool {name} cannot reach {away} and {limit}: requests that need the offline data wait until {which} can be reached again"
+            "pool {name} cannot reach {offline} and {limit}: requests that need the offline data wait until {which} can be reached again"
         );
         let volumes = seen.volumes.iter().filter(|volume| volume.has_data_in(name));
         let give_up = seen.or_give_up(|_| true);

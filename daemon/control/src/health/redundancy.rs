@@ -11,14 +11,14 @@ use xsan_types::VolumeId;
 
 /// What to do about shards that are missing on these nodes, if some of them are offline.
 fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> Option<String> {
-    let away = nodes.iter().filter(|node| !serves(node) && !is_given_up(node) && lacks.contains(&node.name));
-    let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
-    let first = away.first()?;
+    let offline = nodes.iter().filter(|node| !serves(node) && !is_given_up(node) && lacks.contains(&node.name));
+    let offline: Vec<&str> = offline.map(|node| node.name.as_str()).collect();
+    let first = offline.first()?;
     Some(match nodes.iter().all(|node| node.address.is_empty()) {
         true => format!("run `{}`", command!("node start {}", first)),
         false => format!(
             "bring {} back online; the health entry of each node explains how to restart or replace it",
-            away.join(", ")
+            offline.join(", ")
         ),
     })
 }

@@ -135,7 +135,7 @@ pub(super) fn full_pools(seen: &Seen<'_>, found: &mut Vec<Problem>) {
             advice += &format!("; to let guests use the reserve, run `{command}`");
         }
         // Reservations take space that no volume shows as data.
-        if let Some(size) = pool.room.space_reservation_bytes.filter(|bytes| *bytes > 0).map(format_bytes) {
+        if let Some(size) = pool.space.space_reservation_bytes.filter(|bytes| *bytes > 0).map(format_bytes) {
             advice +=
                 &format!("; reservations take {size}, which `xsan volume set NAME --space-reservation PERCENT` lowers");
         }
@@ -146,7 +146,7 @@ pub(super) fn full_pools(seen: &Seen<'_>, found: &mut Vec<Problem>) {
 
 /// Reports a pool that could not be rebuilt after the next loss. That is a warning only if the operator has asked for a reserve.
 pub(super) fn rebuild_space(view: &MetaState, pool: &PoolStatus) -> Option<Problem> {
-    let (name, room, domain) = (&pool.name, &pool.room, pool.failure_domain);
+    let (name, space, domain) = (&pool.name, &pool.space, pool.failure_domain);
     if pool.volumes == 0 || pool.tolerates == 0 {
         return None;
     }
@@ -155,7 +155,7 @@ pub(super) fn rebuild_space(view: &MetaState, pool: &PoolStatus) -> Option<Probl
     let add_domain = format!(
         "bring offline hosts back, or add a {domain}; the widest pool on these disks needs one more than it has shards"
     );
-    let (severity, message, advice) = match (room.rebuildable_loss(), room.rebuild_shortfall_bytes) {
+    let (severity, message, advice) = match (space.rebuildable_loss(), space.rebuild_shortfall_bytes) {
         (Some(unit), Some(bytes @ 1..)) => {
             let excess = format!("it holds {} more than it could store then", format_bytes(bytes));
             let add = add_device(view, name);
@@ -164,7 +164,7 @@ pub(super) fn rebuild_space(view: &MetaState, pool: &PoolStatus) -> Option<Probl
         }
         _ if !pool.rebuild_reserve => return None,
         (None, _) => (severity, format!("could not be rebuilt after the next loss: {no_spare} or disk"), add_domain),
-        _ if room.rebuild_covers == Some(FailureDomain::Device) => {
+        _ if space.rebuild_covers == Some(FailureDomain::Device) => {
             let text = format!("could be rebuilt after the loss of a disk, but not of a {domain}: {no_spare}");
             (Severity::Info, text, add_domain)
         }
@@ -175,7 +175,7 @@ pub(super) fn rebuild_space(view: &MetaState, pool: &PoolStatus) -> Option<Probl
 
 /// A warning for a pool whose space reservations no longer fit.
 pub(super) fn overbooked(view: &MetaState, pool: &PoolStatus) -> Option<Problem> {
-    let (name, bytes) = (&pool.name, pool.room.reservation_shortfall_bytes.filter(|bytes| *bytes > 0)?);
+    let (name, bytes) = (&pool.name, pool.space.reservation_shortfall_bytes.filter(|bytes| *bytes > 0)?);
     let message =
         format!("pool {name} lacks {} for its space reservations: writes within them may fail", format_bytes(bytes));
     let advice = format!(

@@ -28,11 +28,11 @@ fn cannot_open(seen: &Seen<'_>, volume: &VolumeInfo) -> bool {
 }
 
 pub(super) fn check(seen: &Seen<'_>, found: &mut Vec<Problem>) {
-    let away = seen.nodes.iter().filter(|node| !serves(node) && node.state != "joining");
+    let offline = seen.nodes.iter().filter(|node| !serves(node) && node.state != "joining");
     // A node whose disks were given up can only help as a voter.
-    let away = away.filter(|node| !(seen.facts.metadata_answers && give_up::is_given_up(node)));
-    let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
-    let names = away.join(", ");
+    let offline = offline.filter(|node| !(seen.facts.metadata_answers && give_up::is_given_up(node)));
+    let offline: Vec<&str> = offline.map(|node| node.name.as_str()).collect();
+    let names = offline.join(", ");
     let mut devices = seen.nodes.iter().flat_map(|node| &node.devices);
     let has_unusable_disk = devices.any(|device| give_up::is_needed(device) && (device.missing || device.failed));
     let has_return = seen.facts.metadata_answers && !just_returned(seen.facts).is_empty();
@@ -53,7 +53,7 @@ pub(super) fn check(seen: &Seen<'_>, found: &mut Vec<Problem>) {
         // The cause may have been a host that is back. The hosts that are still offline must not be blamed.
         let verdict = seen.survival.volumes.get(&id);
         let is_resuming = has_return && verdict.is_some_and(|verdict| verdict.needed_back == 0);
-        let waits_for_nodes = !away.is_empty() && !lacks_room && !is_reclaiming && !is_resuming;
+        let waits_for_nodes = !offline.is_empty() && !lacks_room && !is_reclaiming && !is_resuming;
         let text = match waits_for_nodes {
             false => format!("volume {}: {effect}: {reason}", volume.name),
             true => format!("volume {}: {effect}, waiting for {names}: {reason}", volume.name),

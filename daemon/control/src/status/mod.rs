@@ -61,7 +61,7 @@ pub fn volume_details(facts: &Facts, name: &str, now_millis: u64, nbd_socket: &P
     let status = compute(&Observation { facts, events: &[], now_millis, nbd: &[], nbd_socket }, Scope::Volumes);
     let redundant = view.pools.values().find(|pool| pool.scheme.tolerates() > 0);
     Some(VolumeDetails {
-        pool_usable_bytes: status.pool(pool.name.as_str()).ok()?.room.usable_bytes,
+        pool_usable_bytes: status.pool(pool.name.as_str()).ok()?.space.usable_bytes,
         volume: status.volumes.into_iter().find(|volume| volume.name == name)?,
         pool_tolerates: pool.scheme.tolerates(),
         redundant_pool: redundant.map(|pool| pool.name.to_string()),
@@ -80,11 +80,11 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
     let survival = assess_for_status(facts, &known);
     let (with_trash, named) = volume_infos(facts, &known, &survival, now_millis, nbd_socket);
     let (volumes, trash) = with_trash.split_at(named);
-    let rooms: Vec<PoolCapacity> = view.pools.values().map(|pool| PoolCapacity::of(view, &known, pool)).collect();
+    let spaces: Vec<PoolCapacity> = view.pools.values().map(|pool| PoolCapacity::of(view, &known, pool)).collect();
     let usage = Usage::of(view, &known);
-    let pools = pool_statuses(facts, &known, &survival, volumes, trash, &rooms, &usage);
+    let pools = pool_statuses(facts, &known, &survival, volumes, trash, &spaces, &usage);
     let filling: Vec<Filling<'_>> =
-        view.pools.values().zip(&rooms).map(|(pool, room)| filling(facts, pool, room, &usage)).collect();
+        view.pools.values().zip(&spaces).map(|(pool, space)| filling(facts, pool, space, &usage)).collect();
     let moves = move_statuses(facts, &known, &survival);
     let tiers = tiers::infos(facts);
     let problems = health::diagnose(&Seen {

@@ -68,15 +68,15 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
 
 /// What becomes of data that is offline.
 pub(super) fn add_rebuilds(facts: &Facts, nodes: &mut [NodeStatus]) {
-    let mut away: BTreeMap<DeviceId, Duration> = BTreeMap::new();
+    let mut offline: BTreeMap<DeviceId, Duration> = BTreeMap::new();
     for (&device, &seconds) in facts.reports().flat_map(|report| &report.away) {
-        let reported = away.entry(device).or_default();
+        let reported = offline.entry(device).or_default();
         *reported = Duration::from_secs(seconds).max(*reported);
     }
-    let prospect = absence::prospect(&facts.view, &facts.reports().collect::<Vec<_>>(), &away);
+    let prospect = absence::prospect(&facts.view, &facts.reports().collect::<Vec<_>>(), &offline);
     for (node, reported) in facts.nodes.iter().zip(nodes) {
         let devices: Vec<DeviceId> = facts.view.devices_of(node.id).map(|device| device.id).collect();
-        reported.rebuild = absence::rebuild(&facts.view, &away, &prospect, &devices);
+        reported.rebuild = absence::rebuild(&facts.view, &offline, &prospect, &devices);
     }
 }
 

@@ -25,8 +25,8 @@ pub fn overview(facts: &Facts, own: Option<NodeId>, status: ClusterStatus, polic
             pool: pool.name.clone(),
             bytes_per_day: u64::try_from(per_day).unwrap_or(u64::MAX),
             measured_seconds: growth.seconds,
-            full_in_seconds: pool.room.free_bytes.map(|free| growth.seconds_for(free)),
-            rebuildable_for_seconds: pool.room.rebuildable_free_bytes.map(|free| growth.seconds_for(free)),
+            full_in_seconds: pool.space.free_bytes.map(|free| growth.seconds_for(free)),
+            rebuildable_for_seconds: pool.space.rebuildable_free_bytes.map(|free| growth.seconds_for(free)),
         })
     });
     Overview {

@@ -3,6 +3,7 @@
 use crate::health::Filling;
 use crate::survival::Survival;
 use crate::survival::offline::{has_too_few_shards, names_of_offline, needs_redundancy, offline_devices};
+use raft_meta::Pool;
 use std::collections::BTreeSet;
 use xsan_api::text::counted;
 use xsan_api::{PoolStatus, PoolUsage, VolumeInfo};
@@ -15,7 +16,7 @@ use xsan_cluster::reserve::{self, Limit, RebuildSpace, Usage};
 use xsan_cluster::usage::without_overhead;
 use xsan_types::DeviceId;
 
-pub(super) fn growth(facts: &Facts, pool: &raft_meta::Pool) -> Option<Growth> {
+pub(super) fn growth(facts: &Facts, pool: &Pool) -> Option<Growth> {
     // A leader before this one may have measured for longer.
     facts.reports().filter_map(|report| report.growths.get(&pool.id)).max_by_key(|growth| growth.seconds).copied()
 }
@@ -30,15 +31,15 @@ fn is_used_up(PoolCapacity { usable_bytes, budget, .. }: &PoolCapacity) -> bool 
 }
 
 /// Whether needed data has reached the limit, or new data fits into no placement group and cleaning is known not to help.
-fn is_full(facts: &Facts, pool: &raft_meta::Pool, room: &PoolCapacity) -> bool {
-    if is_used_up(room) {
+fn is_full(facts: &Facts, pool: &Pool, sizes: &PoolCapacity) -> bool {
+    if is_used_up(sizes) {
         return true;
     }
     // During an outage, stand-ins may yet give way.
-    let is_counted = room.all_answer
-        && room.volumes.is_some()
-        && room.budget.most_bytes - room.budget.least_bytes <= room.usable_bytes / 100;
-    if room.free_bytes > 0 || !is_counted && !room.keeps_garbage {
+    let is_counted = sizes.all_answer
+        && sizes.volumes.is_some()
+        && sizes.budget.most_bytes - sizes.budget.least_bytes <= sizes.usable_bytes / 100;
+    if sizes.free_bytes > 0 || !is_counted && !sizes.keeps_garbage {
         return false;
     }
     let full = facts.reports().flat_map(|report| &report.devices).filter(|device| device.is_full());
@@ -51,22 +52,22 @@ const TEMPORARY_DIVISOR: u64 = 16;
 
 /// What is taken of a pool, without the side effects of overwrites: journals, the cleaner's copies, and unevenly filled devices.
 /// The allowance for them is bounded, so that devices that fill up for another reason are reported.
-fn lasting_bytes(room: &PoolCapacity, needed_bytes: u64, garbage_bytes: u64) -> u64 {
-    let unclassified = room.volumes.map_or(0, |space| space.unclassified_stored_bytes());
-    let temporary = garbage_bytes.min(unclassified + room.usable_bytes / TEMPORARY_DIVISOR);
-    room.taken_bytes().saturating_sub(temporary).max(needed_bytes.min(room.taken_bytes()))
+fn lasting_bytes(sizes: &PoolCapacity, needed_bytes: u64, garbage_bytes: u64) -> u64 {
+    let unclassified = sizes.volumes.map_or(0, |space| space.unclassified_stored_bytes());
+    let temporary = garbage_bytes.min(unclassified + sizes.usable_bytes / TEMPORARY_DIVISOR);
+    sizes.taken_bytes().saturating_sub(temporary).max(needed_bytes.min(sizes.taken_bytes()))
 }
 
-pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &PoolCapacity, usage: &Usage) -> Filling<'a> {
-    let (is_full, needed_bytes) = (is_full(facts, pool, room), usage.needed_bytes(pool));
-    let is_known = usage.is_complete && room.all_answer && !is_full;
+pub(super) fn filling<'a>(facts: &Facts, pool: &'a Pool, sizes: &PoolCapacity, usage: &Usage) -> Filling<'a> {
+    let (is_full, needed_bytes) = (is_full(facts, pool, sizes), usage.needed_bytes(pool));
+    let is_known = usage.is_complete && sizes.all_answer && !is_full;
     let garbage_bytes = if is_known { usage.stored_bytes(pool).saturating_sub(needed_bytes) } else { 0 };
-    let taken_bytes = lasting_bytes(room, needed_bytes, garbage_bytes);
+    let taken_bytes = lasting_bytes(sizes, needed_bytes, garbage_bytes);
     let limit = Limit::of(&facts.view, pool.id).filter(|_| !is_full);
-    let taken_percent = taken_bytes.saturating_mul(100) / room.usable_bytes.max(1);
+    let taken_percent = taken_bytes.saturating_mul(100) / sizes.usable_bytes.max(1);
     let limit = limit.filter(|limit| limit.free_bytes == 0 || limit.percent(needed_bytes) > taken_percent);
     let (taken_bytes, usable_bytes) = limit
-        .map_or((taken_bytes, room.usable_bytes), |limit| (needed_bytes.min(limit.limit_bytes), limit.limit_bytes));
+        .map_or((taken_bytes, sizes.usable_bytes), |limit| (needed_bytes.min(limit.limit_bytes), limit.limit_bytes));
     // A large write is refused a little below the limit.
     let mut served = facts.reports().flat_map(|report| &report.volumes);
     let is_refused = served
@@ -81,48 +82,37 @@ pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &PoolC
         is_full: is_full || is_refused || limit.is_some_and(|limit| limit.free_bytes == 0),
         excludes_reserve: limit.is_some(),
         has_trash: facts.view.trashed().any(|(volume, _)| volume.pool == pool.id),
-        keeps_garbage: room.keeps_garbage,
+        keeps_garbage: sizes.keeps_garbage,
     }
 }
 
-fn pool_usage(
-    pool: &raft_meta::Pool,
-    room: &PoolCapacity,
-    volumes: &[&VolumeInfo],
-    trash_bytes: Option<u64>,
-) -> PoolUsage {
+fn pool_usage(pool: &Pool, sizes: &PoolCapacity, volumes: &[&VolumeInfo], trash_bytes: Option<u64>) -> PoolUsage {
     let volume_bytes = volumes.iter().map(|volume| volume.size).sum::<u64>();
-    let filled_bytes = (room.usable_bytes / pool.scheme.k() as u64).saturating_mul(pool.scheme.width() as u64);
+    let filled_bytes = (sizes.usable_bytes / pool.scheme.k() as u64).saturating_mul(pool.scheme.width() as u64);
     PoolUsage {
-        raw_bytes: Some(room.raw_bytes),
-        reserved_bytes: Some(room.reserved_bytes),
-        unusable_bytes: Some(room.raw_bytes.saturating_sub(room.reserved_bytes).saturating_sub(filled_bytes)),
-        usable_bytes: Some(room.usable_bytes),
+        raw_bytes: Some(sizes.raw_bytes),
+        reserved_bytes: Some(sizes.reserved_bytes),
+        unusable_bytes: Some(sizes.raw_bytes.saturating_sub(sizes.reserved_bytes).saturating_sub(filled_bytes)),
+        usable_bytes: Some(sizes.usable_bytes),
         // What clones share is there once.
-        live_bytes: room.volumes.map(|space| space.live_bytes.saturating_sub(space.borrowed_bytes)),
-        saved_bytes: room.volumes.map(|space| space.saved_bytes),
-        garbage_bytes: room.volumes.map(|space| space.garbage_bytes()),
-        snapshot_bytes: room.volumes.map(|space| space.held_bytes),
-        cold_bytes: room.volumes.map(|space| space.cold_live_bytes),
+        live_bytes: sizes.volumes.map(|space| space.live_bytes.saturating_sub(space.borrowed_bytes)),
+        saved_bytes: sizes.volumes.map(|space| space.saved_bytes),
+        garbage_bytes: sizes.volumes.map(|space| space.garbage_bytes()),
+        snapshot_bytes: sizes.volumes.map(|space| space.held_bytes),
+        cold_bytes: sizes.volumes.map(|space| space.cold_live_bytes),
         trash_bytes,
-        free_bytes: room.all_answer.then_some(room.free_bytes),
+        free_bytes: sizes.all_answer.then_some(sizes.free_bytes),
         volume_bytes: Some(volume_bytes),
-        committed_percent: volume_bytes.saturating_mul(100).checked_div(room.usable_bytes),
+        committed_percent: volume_bytes.saturating_mul(100).checked_div(sizes.usable_bytes),
         ..PoolUsage::default()
     }
 }
 
 /// Adds the figures about the space for a rebuild.
-fn with_rebuild_space(
-    room: PoolUsage,
-    facts: &Facts,
-    known: &Known<'_>,
-    pool: &raft_meta::Pool,
-    usage: &Usage,
-) -> PoolUsage {
+fn with_rebuild_space(totals: PoolUsage, facts: &Facts, known: &Known<'_>, pool: &Pool, usage: &Usage) -> PoolUsage {
     if facts.view.data_pool(pool.id).is_some() {
         // Volumes do not report their index by pool.
-        return PoolUsage { live_bytes: None, garbage_bytes: None, snapshot_bytes: None, ..room };
+        return PoolUsage { live_bytes: None, garbage_bytes: None, snapshot_bytes: None, ..totals };
     }
     let (space, limit) = (RebuildSpace::of(&facts.view, known, pool), Limit::of(&facts.view, pool.id));
     // A rebuild copies garbage too, and only a limit makes the cleaner remove it in time.
@@ -132,13 +122,13 @@ fn with_rebuild_space(
     let allowed = limit
         .map(|limit| if limit.free_bytes == 0 { 0 } else { without_overhead(limit.limit_bytes).saturating_sub(used) });
     PoolUsage {
-        free_bytes: room.free_bytes.map(|free| free.min(allowed.unwrap_or(u64::MAX))),
+        free_bytes: totals.free_bytes.map(|free| free.min(allowed.unwrap_or(u64::MAX))),
         rebuild_covers: space.map(|space| space.covers),
         rebuildable_bytes: space.map(|space| space.usable_bytes()),
         rebuildable_free_bytes: counted.map(|space| space.usable_bytes().saturating_sub(used)),
         rebuild_shortfall_bytes: counted.map(|space| used.saturating_sub(space.capacity_bytes)),
         limit_bytes: limit.map(|limit| limit.limit_bytes),
-        ..room
+        ..totals
     }
 }
 
@@ -148,18 +138,18 @@ pub(super) fn pool_statuses(
     survival: &Survival,
     volumes: &[VolumeInfo],
     trash: &[VolumeInfo],
-    rooms: &[PoolCapacity],
+    capacities: &[PoolCapacity],
     usage: &Usage,
 ) -> Vec<PoolStatus> {
     let view = &facts.view;
     let reservations = Reservations::of(view);
-    let status = |(pool, room): (&raft_meta::Pool, &PoolCapacity)| {
-        let (away, verdict) = (offline_devices(facts, pool), survival.pools.get(&pool.id).cloned().unwrap_or_default());
+    let status = |(pool, sizes): (&Pool, &PoolCapacity)| {
+        let (down, verdict) = (offline_devices(facts, pool), survival.pools.get(&pool.id).cloned().unwrap_or_default());
         let has_losses = view
             .volumes_in(pool.id)
             .any(|volume| has_too_few_shards(facts, known, volume) && needs_redundancy(view, known, volume));
         let waits_for = names_of_offline(facts, &verdict.waits_for);
-        let names = names_of_offline(facts, &away);
+        let names = names_of_offline(facts, &down);
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
         let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
         let (classes, owner) = (view.classes_of(pool.id), view.data_pool(pool.id).and_then(|id| view.pools.get(&id)));
@@ -180,8 +170,8 @@ pub(super) fn pool_statuses(
             failure_domain: pool.failure_domain,
             zones: view.zones_of(pool.id).iter().map(ToString::to_string).collect(),
             tolerates: pool.scheme.tolerates(),
-            worst_down: most_of_a_group(pool, &away),
-            positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| away.contains(at)).count(),
+            worst_down: most_of_a_group(pool, &down),
+            positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| down.contains(at)).count(),
             positions: pool.table.positions.iter().flatten().count(),
             volumes: own.len(),
             survives: if has_losses { Some(0) } else { verdict.spare },
@@ -199,19 +189,19 @@ pub(super) fn pool_statuses(
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
             rebuild_priority: Some(super::moves::priority(view, pool.id)),
             rebuild_reserve: reserve::is_enabled(view, pool.id),
-            room: PoolUsage {
+            space: PoolUsage {
                 space_reservation_bytes: Some(reservations.bytes(pool.id)),
-                reservation_shortfall_bytes: Some(reservations.shortfall_bytes(view, known, pool, room, usage)),
-                ..with_rebuild_space(pool_usage(pool, room, &own, trash_bytes), facts, known, pool, usage)
+                reservation_shortfall_bytes: Some(reservations.shortfall_bytes(view, known, pool, sizes, usage)),
+                ..with_rebuild_space(pool_usage(pool, sizes, &own, trash_bytes), facts, known, pool, usage)
             },
         }
     };
-    view.pools.values().zip(rooms).map(status).collect()
+    view.pools.values().zip(capacities).map(status).collect()
 }
 
 /// [`PoolStatus::state`] and [`PoolStatus::fault`]. The former keeps its older words, because scripts compare them.
 fn pool_state(
-    away: &[String],
+    down: &[String],
     waits_for: &[String],
     volumes: &[&VolumeInfo],
     leaving: usize,
@@ -222,7 +212,7 @@ fn pool_state(
     let trash = if trashed > 0 { format!(" (including {trashed} in the trash)") } else { String::new() };
     let of_all = |some: usize, what: &str| format!("{some} of {} volumes{trash} {what}", volumes.len());
     let unconfirmed = volumes.iter().filter(|volume| volume.loss_unconfirmed).count();
-    let (lost, away, waits_for) = (count("lost").saturating_sub(unconfirmed), away.join(", "), waits_for.join(", "));
+    let (lost, down, waits_for) = (count("lost").saturating_sub(unconfirmed), down.join(", "), waits_for.join(", "));
     let fault = match (lost, count("damaged"), count("mending"), count("unchecked")) {
         (1.., ..) if unconfirmed > 0 => format!("{}, {unconfirmed} more possibly", of_all(lost, "lost")),
         (1.., ..) => of_all(lost, "lost"),
@@ -231,7 +221,9 @@ fn pool_state(
             return (format!("waits for {waits_for}"), Some(format!("waiting for {waits_for}")));
         }
         (_, some @ 1.., ..) => of_all(some, "damaged"),
-        _ if !away.is_empty() => return (format!("without {away}"), Some(format!("degraded (missing {away})"))),
+        _ if !down.is_empty() => {
+            return (format!("without {down}"), Some(format!("degraded (missing {down})")));
+        }
         (_, _, 0, _) if count("lacking") > 0 => "degraded: a disk is full or has failed".to_owned(),
         (_, _, some @ 1.., _) => of_all(some, "degraded"),
         (.., some @ 1..) => of_all(some, "being checked"),
@@ -245,7 +237,7 @@ fn pool_state(
 mod tests {
     use super::*;
 
-    fn room(usable_bytes: u64, free_bytes: u64) -> PoolCapacity {
+    fn sizes(usable_bytes: u64, free_bytes: u64) -> PoolCapacity {
         PoolCapacity {
             raw_bytes: 0,
             reserved_bytes: 0,
@@ -261,7 +253,7 @@ mod tests {
 
     /// The reported fill of a pool, from percentages of its usable space.
     fn fill(taken: u64, needed: u64, garbage: u64) -> u64 {
-        lasting_bytes(&room(100, 100 - taken), needed, garbage)
+        lasting_bytes(&sizes(100, 100 - taken), needed, garbage)
     }
 
     #[test]
@@ -272,7 +264,7 @@ mod tests {
                 least_bytes: least << 30,
                 most_bytes: most << 30,
             };
-            is_used_up(&PoolCapacity { budget, ..room(1000 << 30, 0) })
+            is_used_up(&PoolCapacity { budget, ..sizes(1000 << 30, 0) })
         };
         assert!(is_full(1000, 1000));
         assert!(!is_full(900, 1000), "a recount may find garbage");

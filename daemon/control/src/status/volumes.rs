@@ -45,7 +45,7 @@ fn redundancy(
             if !filled.is_empty() || lacks.is_empty() && gone.is_empty() {
                 return ("mending", filled);
             }
-            // A rebuild that lacks room leaves parts missing on all hosts. Naming them would read like a loss.
+            // A rebuild that lacks space leaves parts missing on all hosts. Naming them would read like a loss.
             ("lacking", if gone.is_empty() { those(Intake::Full) } else { gone })
         }
     }
@@ -350,11 +350,11 @@ mod tests {
 
     const FULL: u128 = 9;
 
-    fn reported(condition: &Condition, away: &[u128], needed: usize) -> (&'static str, Vec<u128>) {
-        let devices: BTreeSet<DeviceId> = away.iter().copied().map(DeviceId).collect();
+    fn reported(condition: &Condition, offline: &[u128], needed: usize) -> (&'static str, Vec<u128>) {
+        let devices: BTreeSet<DeviceId> = offline.iter().copied().map(DeviceId).collect();
         let intake = |device: DeviceId| match device.0 {
             FULL => Intake::Full,
-            device if away.contains(&device) => Intake::Gone,
+            device if offline.contains(&device) => Intake::Gone,
             _ => Intake::Open,
         };
         let (word, lacks) =
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_not_said_to_be_filled_in_when_their_device_may_be_away() {
+    fn parts_are_not_said_to_be_filled_in_when_their_device_may_be_offline() {
         let not_asked = Condition::Lacks(BTreeSet::new());
         assert_eq!(reported(&not_asked, &[3], 0), ("lacking", vec![3]));
         assert_eq!(reported(&not_asked, &[], 0), ("mending", vec![]));
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn every_volume_with_data_waits_when_more_is_away_than_its_pool_survives() {
+    fn every_volume_with_data_waits_when_more_is_offline_than_its_pool_survives() {
         for condition in [Condition::Whole, Condition::Unchecked, Condition::Lacks([DeviceId(4)].into())] {
             assert_eq!(reported(&condition, &[1, 2], 1), ("waiting", vec![1, 2]), "{condition:?}");
         }

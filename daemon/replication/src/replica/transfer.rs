@@ -189,7 +189,7 @@ impl Target<'_> {
     }
 
     async fn apply(&self, mut offset: u64, chunk: &Chunk) -> Result<(), ExportError> {
-        if let Some(turn) = self.export.turn(chunk.data.len() as u64) {
+        if let Some(turn) = self.export.throttle(chunk.data.len() as u64) {
             turn.await;
         }
         let mut data = BufMut::heap(chunk.data.len());

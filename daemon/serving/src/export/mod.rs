@@ -157,7 +157,7 @@ impl Export for VolumeExport {
         self.attached.waits_for_space()
     }
 
-    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+    fn throttle(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
         if !self.attached.is_backlogged() {
             return self.attached.admit(bytes);
         }

@@ -100,7 +100,7 @@ impl Export for SnapshotExport {
         crate::volumes::may_read_cold_data(&self.volumes.view(), self.volume)
     }
 
-    fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+    fn throttle(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
         self.qos.follow_snapshot(|| self.volumes.view(), self.volume);
         self.qos.admit(bytes)
     }

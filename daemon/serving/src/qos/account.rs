@@ -61,7 +61,7 @@ struct Trial {
 /// A volume that is owed less than is reserved.
 #[derive(Debug)]
 struct Eased {
-    /// What it got a second under full pressure: nothing, if it waits for a host or for room.
+    /// What it got a second under full pressure: nothing, if it waits for a host or for space.
     got: f64,
     /// What was answered in the second that ends then.
     second_ends: Moment,

@@ -182,14 +182,14 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_that_floods_beyond_its_reservation_keeps_that_and_gives_way_with_the_rest() {
+    fn a_volume_that_floods_beyond_its_reservation_keeps_that_and_yields_with_the_rest() {
         let mut guests = [guest(Some(2500), 512), guest(Some(2500), 20)];
         run(&mut guests, 6);
         assert!(guests.iter().all(|guest| guest.worst(0) * 100 >= 2500 * 95));
     }
 
     #[test]
-    fn nobody_gives_way_to_a_guest_that_asks_for_too_little_at_a_time() {
+    fn nobody_yields_to_a_guest_that_asks_for_too_little_at_a_time() {
         let mut guests = [guest(Some(5000), 1), guest(None, 48)];
         run(&mut guests, 5);
         assert!(guests[1].worst(0) > 9700, "{}", guests[1].worst(0));

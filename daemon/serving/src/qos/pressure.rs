@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn others_give_way_the_more_the_longer_the_lag() {
+    fn others_yield_the_more_the_longer_the_lag() {
         let at = |millis| Pressure::of_lag(Duration::from_millis(millis));
         let allowed = [9, 10, 35, 40, 50, 9000].map(|millis| (at(millis).depth(), at(millis).stretch()));
         assert_eq!(allowed, [(u32::MAX, None), (32, None), (1, None), (1, Some(2)), (1, Some(8)), (1, Some(8))]);

@@ -224,7 +224,7 @@ impl<'a> Transfer<'a> {
 
     async fn put(&self, data: Vec<Buf>) -> Result<(), String> {
         let (ShardInfo { shard, hash, .. }, epoch) = (self.info, self.pass.view.epoch);
-        let put = PutShard { device: self.device, shard, epoch, hash, data, room: SpaceClass::Free };
+        let put = PutShard { device: self.device, shard, epoch, hash, data, space: SpaceClass::Free };
         let stored = self.api.put_shard_with(put, Priority::Rebuild).await;
         *self.target.full_until.lock() =
             (stored == Err(NodeError::NoSpace)).then(|| self.pass.backfill.env.now().after(RETRY_MAX));

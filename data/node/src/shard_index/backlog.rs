@@ -56,9 +56,9 @@ impl Device {
     }
 
     /// Space for something that is written in one piece. It is refused only when all free space is known.
-    pub(crate) async fn allocate(&self, bytes: u64, room: SpaceClass) -> Result<Vec<Extent>, NodeError> {
+    pub(crate) async fn allocate(&self, bytes: u64, space: SpaceClass) -> Result<Vec<Extent>, NodeError> {
         let was_loading = self.backlog.is_loading();
-        let take = || Self::take_space(&mut self.lock(), Usage::Shard, bytes, room);
+        let take = || Self::take_space(&mut self.lock(), Usage::Shard, bytes, space);
         match take() {
             Err(NodeError::NoSpace) if was_loading => {
                 self.wait_until(|| !self.backlog.is_loading()).await;

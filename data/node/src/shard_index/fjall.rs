@@ -52,7 +52,7 @@ fn engine(error: fjall::Error) -> IndexError {
         fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) => io,
         _ => return IndexError::Engine(Box::new(error)),
     };
-    // No room, no rights, no descriptors: nothing that making the index anew would repair.
+    // No space, no rights, no descriptors: nothing that making the index anew would repair.
     let is_system = matches!(
         io.kind(),
         OutOfMemory | PermissionDenied | ReadOnlyFilesystem | ResourceBusy | StorageFull | TimedOut
@@ -66,7 +66,7 @@ const EMFILE: i32 = 24;
 /// Whether the lists of tables are as they were written. The engine (lsm-tree 3.1, `version/recovery.rs`) writes their checksum to
 /// `current` and does not look at it: a flipped bit could lose tables without a word, or ask for any amount of memory. What is not
 /// there or has another form is the engine's to judge.
-fn lists_are_whole(directory: &Path) -> IndexResult<bool> {
+fn lists_are_intact(directory: &Path) -> IndexResult<bool> {
     let read = |path: PathBuf| read_file(&path).map_err(|error| engine(error.into()));
     for keyspace in 0.. {
         let keyspace = directory.join(format!("keyspaces/{keyspace}"));
@@ -112,7 +112,7 @@ impl FjallIndex {
     }
 
     fn open_now(directory: &Path) -> IndexResult<Self> {
-        if !lists_are_whole(directory)? {
+        if !lists_are_intact(directory)? {
             return Err(IndexError::Damaged);
         }
         let builder = Database::builder(directory).cache_size(CACHE_BYTES).max_journaling_size(JOURNAL_BYTES);

@@ -8,7 +8,7 @@ fn an_append_survives_a_power_loss_exactly_if_it_is_answered_as_flushed() {
     run(|env| async move {
         for (flush, is_write_through) in [(true, false), (false, true), (false, false)] {
             let bench = Bench::new(&env, 64 << 20).await;
-            let (node, mode) = (bench.open(&env).await, AppendMode { room: SpaceClass::Free, flush });
+            let (node, mode) = (bench.open(&env).await, AppendMode { space: SpaceClass::Free, flush });
             let at = member(&node).await.unwrap();
             // The report is wrong: this disk has a cache.
             bench.disk.report_write_through(is_write_through);
@@ -31,7 +31,7 @@ fn an_append_survives_a_power_loss_exactly_if_it_is_answered_as_flushed() {
 fn an_append_is_refused_if_its_member_is_closed_during_the_flush() {
     run(|env| async move {
         let bench = Bench::new(&env, 64 << 20).await;
-        let (node, mode) = (bench.open(&env).await, AppendMode { room: SpaceClass::Free, flush: true });
+        let (node, mode) = (bench.open(&env).await, AppendMode { space: SpaceClass::Free, flush: true });
         let at = member(&node).await.unwrap();
         bench.disk.fault_nth(Operation::Flush, 1, Fault::Stall);
         let append = tokio::spawn(node.append_with(at, segment(1), 0, bytes(1, 4096), mode));

@@ -12,11 +12,11 @@ mod locations;
 mod metadata_copy;
 mod races;
 mod repeats;
-mod room;
 mod scheduler;
 mod scrub;
 mod sectors;
 mod sharing;
+mod space;
 mod stalls;
 mod sweep;
 
@@ -159,7 +159,7 @@ fn shard(number: u64) -> PutShard {
         shard: ShardId { segment: segment(number), index: Index(0) },
         epoch: Epoch(1),
         hash: *blake3::hash(&data).as_bytes(),
-        room: SpaceClass::Reserve,
+        space: SpaceClass::Reserve,
         data: vec![data],
     }
 }
@@ -531,7 +531,7 @@ fn open_shards_become_sealed_ones_in_place() {
 }
 
 #[test]
-fn a_shard_that_was_open_takes_no_more_room_than_its_bytes_once_it_is_finished() {
+fn a_shard_that_was_open_takes_no_more_space_than_its_bytes_once_it_is_finished() {
     run(|env| async move {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;

@@ -1,4 +1,4 @@
-//! What a device needs for its next start is mended while the node still has it in memory.
+//! What a device needs for its next start is repaired while the node still has it in memory.
 
 use crate::{Bench, DEVICE, EIO, bytes, run, segment};
 use xsan_env::memory::{Fault, Keep, Operation};
@@ -7,7 +7,7 @@ use xsan_types::{ShardId, ShardIndex};
 use xsan_wire::node::{NodeApi, SpaceClass};
 
 #[test]
-fn a_device_whose_superblocks_or_log_have_rotted_opens_again_when_they_are_mended() {
+fn a_device_whose_superblocks_or_log_have_rotted_opens_again_when_they_are_repaired() {
     // The first frame of either half, each 1 MiB long.
     let halves = [LOG_OFFSET, LOG_OFFSET + (1 << 20)];
     for places in [&SUPERBLOCK_OFFSETS[..], &SUPERBLOCK_OFFSETS[1..], &halves[..], &halves.map(|at| at + (512 << 10))] {

@@ -192,13 +192,13 @@ async fn put(
     shard: &Encoded,
     space: Space,
 ) -> Result<(), PutFailure> {
-    let (device, room) = (
+    let (device, class) = (
         link.device,
         if matches!(space, Space::ForCopies(_) | Space::Reserve) { SpaceClass::Reserve } else { SpaceClass::Free },
     );
     let bytes = shard.data.iter().map(|piece| piece.len() as u64).sum();
     let (epoch, data) = (pool.view().map.epoch, shard.data.clone());
-    let request = PutShard { device, shard: id_of(segment, index), epoch, hash: shard.hash, data, room };
+    let request = PutShard { device, shard: id_of(segment, index), epoch, hash: shard.hash, data, space: class };
     let write = async {
         let _claim = match space {
             Space::ForCopies(spared) => Some(pool.claim_reserve(link, bytes, spared).await?),

@@ -41,7 +41,7 @@ pub struct State {
     pub incarnation: Incarnation,
     pub epoch: Epoch,
     pub is_down: bool,
-    /// Refuses everything, whatever it says of its room.
+    /// Refuses everything, whatever it says of its space.
     pub is_full: bool,
     /// Of [`CAPACITY`]; what it says, not what it has.
     pub used: u64,
@@ -378,7 +378,7 @@ impl NodeApi for FakeNode {
         mode: AppendMode,
     ) -> NodeResult<Appended> {
         let is_flushed = mode.flush || self.state().is_write_through;
-        let length = self.append_shard(device, incarnation, shard, offset, data, mode.room);
+        let length = self.append_shard(device, incarnation, shard, offset, data, mode.space);
         Box::pin(async move { Ok(Appended { length: length.await?, is_flushed }) })
     }
 

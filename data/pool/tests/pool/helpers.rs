@@ -19,7 +19,7 @@ const LACKING: usize = 4;
 struct Taking<F>(F);
 
 impl<F: Fn(Order) -> BoxFuture<'static, Option<Holes>> + Send + Sync + 'static> Helper for Taking<F> {
-    fn fill(&self, order: Order, _: Duration) -> BoxFuture<'static, Option<Holes>> {
+    fn repair(&self, order: Order, _: Duration) -> BoxFuture<'static, Option<Holes>> {
         self.0(order)
     }
 }
@@ -100,7 +100,7 @@ async fn a_segment_that_is_lost_is_called_so_though_there_is_a_helper() {
 
 #[tokio::test]
 async fn a_new_map_ends_an_order_and_only_a_segment_that_is_urgent_then_keeps_its_turn() {
-    for (away, left) in [(&[][..], missing()), (&[0][..], Holes::default())] {
+    for (offline, left) in [(&[][..], missing()), (&[0][..], Holes::default())] {
         let mut cluster = with_holes(1).await;
         let asked = Arc::new(Notify::new());
         let hears = Arc::clone(&asked);
@@ -111,7 +111,7 @@ async fn a_new_map_ends_an_order_and_only_a_segment_that_is_urgent_then_keeps_it
         cluster.set_helper(&cluster.pool, Taking(silent));
         let fill = cluster.store.repair_holes(segment(1), BYTES, missing());
         asked.notified().await;
-        cluster.take_down(away);
+        cluster.take_down(offline);
         assert_eq!(cluster.env.timeout(Duration::from_secs(60), fill).await, Some(Ok(left)));
     }
 }

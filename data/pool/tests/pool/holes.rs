@@ -170,7 +170,7 @@ async fn a_hole_is_filled_on_the_device_that_took_the_position_over() {
 }
 
 #[tokio::test]
-async fn nothing_is_read_for_a_device_without_room_for_what_it_misses() {
+async fn nothing_is_read_for_a_device_without_space_for_what_it_misses() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
     let body = Random::new(7).bytes(2_000_000);
     cluster.take_down(&[4]);

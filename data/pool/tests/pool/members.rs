@@ -93,7 +93,7 @@ async fn a_device_that_is_nearly_full_carries_fewer_sets() {
 }
 
 #[tokio::test]
-async fn one_member_is_on_the_node_of_the_owner_while_that_has_room() {
+async fn one_member_is_on_the_node_of_the_owner_while_that_has_space() {
     let mut cluster = Cluster::new(rs42(), 6);
     let local = [device(2), device(3)];
     cluster.update(|view| local.iter().for_each(|one| view.devices.get_mut(one).unwrap().is_local = true));
@@ -177,7 +177,7 @@ async fn pressure_begins_long_before_the_pool_is_short_of_space_and_wakes_idle_v
 }
 
 #[tokio::test]
-async fn a_device_that_is_away_takes_no_room_from_copies_though_it_was_full() {
+async fn a_device_that_is_offline_takes_no_space_from_copies_though_it_was_full() {
     let mut cluster = Cluster::new(rs42(), 0);
     for (number, node) in cluster.nodes.iter().enumerate() {
         node.state().used = if number == 0 { CAPACITY } else { CAPACITY - reserve_bytes(CAPACITY) };
@@ -267,8 +267,8 @@ async fn a_node_whose_disk_hangs_is_told_and_not_waited_for_once_it_is_called_do
     let mut early = cluster.store.registered(view);
     assert!((&mut early).now_or_never().is_none(), "a node that is up is waited for");
     cluster.update(|map| map.devices.get_mut(&device(2)).unwrap().up = false);
-    for told in [early, cluster.store.registered(view), cluster.store.delete(vec![segment(1)])] {
-        assert!(matches!(told.now_or_never(), Some(Ok(()))));
+    for reported in [early, cluster.store.registered(view), cluster.store.delete(vec![segment(1)])] {
+        assert!(matches!(reported.now_or_never(), Some(Ok(()))));
     }
     let state = cluster.nodes[2].state();
     assert_eq!((state.registered.len(), state.deleted.len()), (2, 1));

@@ -94,7 +94,7 @@ async fn positions_without_a_device_bring_nothing_back() {
 }
 
 #[tokio::test]
-async fn a_new_place_that_is_away_does_not_hide_what_is_at_the_old_one() {
+async fn a_new_place_that_is_offline_does_not_hide_what_is_at_the_old_one() {
     for scheme in schemes() {
         let (mut cluster, width) = (Cluster::to_move(scheme), scheme.width());
         let body = Random::new(2).bytes(1_000_000);

@@ -14,8 +14,8 @@ async fn every_range_comes_back_with_up_to_m_devices_away() {
             let mut cluster = Cluster::new(scheme, 0);
             let (name, body) = (segment(number as u64), dice.bytes(length));
             assert_eq!(cluster.seal(name, &body).await.unwrap().0, []);
-            for away in 0..=scheme.tolerates() {
-                let down = dice.choose(away, scheme.width());
+            for offline in 0..=scheme.tolerates() {
+                let down = dice.choose(offline, scheme.width());
                 cluster.take_down(&down);
                 let why = format!("{scheme} {length} without {down:?}");
                 cluster.check_reads(name, &body, &mut dice, 4, &why).await;
@@ -138,15 +138,15 @@ async fn more_than_m_devices_away_is_said_so_and_passes_when_one_returns() {
         let mut cluster = Cluster::new(scheme, 0);
         let body = Random::new(7).bytes(1 << 20);
         cluster.seal(segment(1), &body).await.unwrap();
-        let away: Vec<usize> = (0..=scheme.tolerates()).collect();
-        cluster.take_down(&away);
+        let offline: Vec<usize> = (0..=scheme.tolerates()).collect();
+        cluster.take_down(&offline);
         let found = cluster.read_blocks(segment(1), &body, 0, 4096).await;
         let k = scheme.k();
         assert_eq!(found.unwrap_err(), StoreError::TooFew { found: k - 1, needed: k }, "{scheme}");
         let found = cluster.read_whole(segment(1), &body, 0, 1 << 20).await;
         assert_eq!(found.unwrap_err(), StoreError::TooFew { found: k - 1, needed: k }, "{scheme}");
         cluster.bring_up_all();
-        cluster.take_down(&away[1..]);
+        cluster.take_down(&offline[1..]);
         assert!(*cluster.read_blocks(segment(1), &body, 0, 4096).await.unwrap() == body[..4096], "{scheme}");
     }
 }

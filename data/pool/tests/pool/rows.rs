@@ -258,21 +258,21 @@ async fn a_row_that_too_few_positions_have_is_not_there_once_all_have_answered()
     let error = cluster.read_blocks(segment(1), &body, 0, 4096).await.unwrap_err();
     assert_eq!(error, StoreError::NotFound);
     // Whoever is offline: it cannot make four of the others.
-    let away = cluster.node_of(segment(1), 5);
-    cluster.take_down(&[away]);
+    let offline = cluster.node_of(segment(1), 5);
+    cluster.take_down(&[offline]);
     let error = cluster.read_blocks(segment(1), &body, 0, 4096).await.unwrap_err();
     assert_eq!(error, StoreError::NotFound);
 }
 
 #[tokio::test]
-async fn a_row_that_too_few_positions_have_may_come_back_with_those_that_are_away() {
+async fn a_row_that_too_few_positions_have_may_come_back_with_those_that_are_offline() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
     let body = Random::new(77).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     let node = cluster.node_of(segment(1), 0);
     cluster.nodes[node].state().shards.clear();
-    let away = [cluster.node_of(segment(1), 4), cluster.node_of(segment(1), 5)];
-    cluster.take_down(&away);
+    let offline = [cluster.node_of(segment(1), 4), cluster.node_of(segment(1), 5)];
+    cluster.take_down(&offline);
     let error = cluster.read_blocks(segment(1), &body, 0, 4096).await.unwrap_err();
     assert!(matches!(error, StoreError::TooFew { .. }), "{error:?}");
     cluster.bring_up_all();

@@ -17,16 +17,16 @@ async fn positions_that_are_down_become_holes_as_long_as_k_are_there() {
     let mut dice = Random::new(1);
     for scheme in schemes() {
         let body = dice.bytes(500_000);
-        for away in 0..=scheme.tolerates() + 1 {
+        for offline in 0..=scheme.tolerates() + 1 {
             let mut cluster = Cluster::new(scheme, 1);
-            let mut down = dice.choose(away, scheme.width());
+            let mut down = dice.choose(offline, scheme.width());
             down.sort_unstable();
             cluster.take_down(&down);
             let sealed = cluster.seal(segment(1), &body).await;
-            if away <= scheme.tolerates() {
+            if offline <= scheme.tolerates() {
                 let holes: Vec<_> = down.iter().map(|&index| ShardIndex(index as u8)).collect();
                 assert_eq!(sealed, Ok(Holes(holes)), "{scheme}");
-                assert_eq!(cluster.pool.stats().holes, away as u64);
+                assert_eq!(cluster.pool.stats().holes, offline as u64);
                 cluster.check_reads(segment(1), &body, &mut dice, 3, &scheme.to_string()).await;
             } else {
                 let (found, needed) = (scheme.k() - 1, scheme.k());
@@ -67,14 +67,14 @@ async fn any_failing_call_becomes_a_hole_and_the_rest_is_whole() {
 }
 
 #[tokio::test]
-async fn a_full_pool_is_told_apart_from_one_that_is_away() {
+async fn a_full_pool_is_told_apart_from_one_that_is_offline() {
     let cluster = Cluster::new(rs42(), 0);
     cluster.nodes.iter().take(3).for_each(|node| node.state().is_full = true);
     assert_eq!(cluster.seal(segment(1), &[1; 4096]).await, Err(StoreError::NoSpace));
 }
 
 #[tokio::test]
-async fn a_shard_that_was_refused_is_sent_again_when_there_is_room_for_it() {
+async fn a_shard_that_was_refused_is_sent_again_when_there_is_space_for_it() {
     let cluster = Cluster::new(rs42(), 0);
     let node = Arc::clone(&cluster.nodes[0]);
     (node.state().is_full, node.state().used) = (true, CAPACITY);

@@ -235,7 +235,7 @@ impl Held {
         let bytes = data.iter().map(|piece| piece.len()).sum();
         let old = self.disk.read(offset, BufMut::heap(bytes)).await?;
         if old.iter().all(|byte| *byte == 0) {
-            self.faults.room()?;
+            self.faults.space()?;
         }
         let number = self.notes.lock().begin(offset, old.to_vec())?;
         let written = self.disk.write_vectored(offset, data).await;

@@ -118,7 +118,7 @@ impl AppendFile for HeldFile {
     fn append(&mut self, bytes: Vec<u8>) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             self.faults.pass().await;
-            self.faults.room()?;
+            self.faults.space()?;
             self.begin(&[])?;
             self.file.append(bytes).await
         })

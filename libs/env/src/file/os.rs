@@ -89,7 +89,7 @@ impl Inner {
         let temporary = self.path.join(format!(".{name}.new"));
         #[cfg(any(test, feature = "faults"))]
         if let Some(faults) = Faults::of_process() {
-            faults.room()?;
+            faults.space()?;
             faults::forget(faults, &target)?;
         }
         let written = OpenOptions::new()

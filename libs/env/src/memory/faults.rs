@@ -127,7 +127,7 @@ impl Counters {
 pub(super) struct Plans {
     plans: Vec<(Operation, u64, Fault)>,
     pub(super) dead: Option<i32>,
-    /// There is no room for what is written from here on.
+    /// There is no space for what is written from here on.
     pub(super) full_from: Option<u64>,
     seed: u64,
 }
@@ -152,7 +152,7 @@ impl Plans {
         self.seed
     }
 
-    /// What becomes of a write for which there may be no room: any part of it may be there.
+    /// What becomes of a write for which there may be no space: any part of it may be there.
     pub(super) fn refuse(&mut self, offset: u64, bytes: u64) -> Option<Fault> {
         self.full_from.filter(|&from| offset >= from)?;
         Some(Fault::Torn { kept: self.random() % bytes.max(1), errno: libc::ENOSPC })

@@ -221,17 +221,17 @@ fn group_id(name: &str) -> io::Result<u32> {
     let name = CString::new(name).map_err(|_| io::ErrorKind::InvalidInput)?;
     let mut entry = std::mem::MaybeUninit::<libc::group>::uninit();
     let mut found = std::ptr::null_mut();
-    let mut room: Vec<libc::c_char> = vec![0; 16 << 10];
+    let mut space: Vec<libc::c_char> = vec![0; 16 << 10];
     loop {
-        // SAFETY: all pointers are valid for the call; `room` has the length that is passed.
+        // SAFETY: all pointers are valid for the call; `space` has the length that is passed.
         let result = unsafe {
-            libc::getgrnam_r(name.as_ptr(), entry.as_mut_ptr(), room.as_mut_ptr(), room.len(), &raw mut found)
+            libc::getgrnam_r(name.as_ptr(), entry.as_mut_ptr(), space.as_mut_ptr(), space.len(), &raw mut found)
         };
         match result {
             0 if found.is_null() => return Err(io::ErrorKind::NotFound.into()),
             // SAFETY: a result of 0 with `found` set means the entry was filled in.
             0 => return Ok(unsafe { entry.assume_init() }.gr_gid),
-            libc::ERANGE if room.len() < 1 << 20 => room.resize(room.len() * 2, 0),
+            libc::ERANGE if space.len() < 1 << 20 => space.resize(space.len() * 2, 0),
             error => return Err(io::Error::from_raw_os_error(error)),
         }
     }

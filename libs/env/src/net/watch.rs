@@ -73,7 +73,7 @@ impl Watch {
         polled[0].revents()
     }
 
-    /// How often the kernel has sent again what the peer does not confirm, or asked in vain whether it has room.
+    /// How often the kernel has sent again what the peer does not confirm, or asked in vain whether it has space.
     #[allow(unsafe_code, reason = "rustix has no TCP_INFO")]
     fn unanswered(&self) -> u8 {
         // SAFETY: a structure of integers; zeroes are valid.

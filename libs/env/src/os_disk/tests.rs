@@ -388,7 +388,7 @@ impl Witness for Notes {
 }
 
 #[tokio::test]
-async fn a_witness_is_told_of_every_call_that_changes_a_disk_before_its_caller_is() {
+async fn a_witness_is_reported_every_call_that_changes_a_disk_before_its_caller_is() {
     let (env, pool) = (OsRuntime::current(), BufPool::new(16 << 20, 1 << 20));
     for backend in [Backend::Uring, Backend::Threads] {
         let (temp, notes) = (TempDir::with_prefix("disk").expect("a directory"), Arc::new(Notes::default()));
@@ -401,13 +401,13 @@ async fn a_witness_is_told_of_every_call_that_changes_a_disk_before_its_caller_i
         drop(disk.read(0, pool.get(4096)).await.expect("read"));
         disk.flush().await.expect("flushed");
         disk.discard(4096, 4096).await.expect("discarded");
-        let told = std::mem::take(&mut *notes.0.lock().expect("notes"));
-        let (calls, answers): (Vec<_>, Vec<_>) = told.chunks(2).map(|pair| (&pair[0], &pair[1])).unzip();
-        assert!(calls.iter().zip(&answers).all(|(call, answer)| call.1 == answer.1), "{told:?}");
+        let reported = std::mem::take(&mut *notes.0.lock().expect("notes"));
+        let (calls, answers): (Vec<_>, Vec<_>) = reported.chunks(2).map(|pair| (&pair[0], &pair[1])).unzip();
+        assert!(calls.iter().zip(&answers).all(|(call, answer)| call.1 == answer.1), "{reported:?}");
         assert_eq!(answers.iter().map(|answer| answer.2).collect::<Vec<_>>(), [12288, 12288, 0, 0]);
         let is_write = |call: &Option<Call>, at| matches!(call, Some(Call::Write { offset, data: copy }) if *offset == at && copy[..] == data[..]);
-        assert!(is_write(&calls[0].0, 4096) && is_write(&calls[1].0, 65536), "{told:?}");
-        assert!(matches!(calls[2].0, Some(Call::Flush)), "{told:?}");
-        assert!(matches!(calls[3].0, Some(Call::Discard { offset: 4096, bytes: 4096 })), "{told:?}");
+        assert!(is_write(&calls[0].0, 4096) && is_write(&calls[1].0, 65536), "{reported:?}");
+        assert!(matches!(calls[2].0, Some(Call::Flush)), "{reported:?}");
+        assert!(matches!(calls[3].0, Some(Call::Discard { offset: 4096, bytes: 4096 })), "{reported:?}");
     }
 }

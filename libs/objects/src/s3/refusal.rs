@@ -21,13 +21,13 @@ impl Refusal {
     pub fn of(status: StatusCode, body: &[u8]) -> Option<Self> {
         let body = String::from_utf8_lossy(body);
         let code = element(&body, "Code");
-        let tells_of_object = match status {
+        let names_object = match status {
             // Anything else is about the bucket, or is the page of a proxy. The response to HEAD has no body.
             StatusCode::NOT_FOUND => body.is_empty() || matches!(code.as_str(), "NoSuchKey" | "NotFound"),
             StatusCode::PRECONDITION_FAILED | StatusCode::NOT_MODIFIED => true,
             _ => status.is_success(),
         };
-        (!tells_of_object).then(|| Self::new(status, &body))
+        (!names_object).then(|| Self::new(status, &body))
     }
 
     /// A request to delete several objects succeeds with a list of those that were not deleted. This is the first of them.

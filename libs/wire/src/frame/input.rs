@@ -15,7 +15,7 @@ const STRAIGHT_MIN: usize = 8 << 10;
 
 /// Finds frames in a stream. Memory: one buffer of 64 KiB (or the longest fixed part that came), and one payload.
 ///
-/// The owner asks for [`Input::room`], reads into it, says how much with [`Input::filled`], and takes frames with
+/// The owner asks for [`Input::space`], reads into it, says how much with [`Input::filled`], and takes frames with
 /// [`Input::next_frame`] until there is none.
 pub struct Input {
     pool: BufPool,
@@ -62,21 +62,21 @@ impl Input {
     }
 
     /// Where the next bytes belong; never empty.
-    pub fn room(&mut self) -> &mut [u8] {
+    pub fn space(&mut self) -> &mut [u8] {
         self.consume();
         let straight_min = if self.exact { 1 } else { STRAIGHT_MIN };
         if self.taking.as_ref().is_some_and(|(_, payload)| payload.left() >= straight_min) {
-            return self.taking.as_mut().map_or(&mut [], |(_, payload)| payload.room());
+            return self.taking.as_mut().map_or(&mut [], |(_, payload)| payload.space());
         }
         let missing = self.missing();
         if self.buffer.len() > 2 * AHEAD_BYTES && self.end - self.start <= AHEAD_BYTES {
             // A long message has passed.
-            self.make_room(0);
+            self.reserve(0);
             self.buffer.truncate(2 * AHEAD_BYTES);
             self.buffer.shrink_to_fit();
         }
         if self.buffer.len() - self.end < missing {
-            self.make_room(missing);
+            self.reserve(missing);
         }
         let end = if self.exact { self.end + missing } else { self.buffer.len().min(self.end + AHEAD_BYTES) };
         &mut self.buffer[self.end..end]
@@ -95,7 +95,7 @@ impl Input {
         wanted.saturating_sub(have).clamp(1, AHEAD_BYTES)
     }
 
-    fn make_room(&mut self, missing: usize) {
+    fn reserve(&mut self, missing: usize) {
         self.buffer.copy_within(self.start..self.end, 0);
         (self.start, self.end) = (0, self.end - self.start);
         let wanted = self.end + missing;
@@ -104,7 +104,7 @@ impl Input {
         }
     }
 
-    /// `count` bytes were put into [`Input::room`].
+    /// `count` bytes were put into [`Input::space`].
     pub fn filled(&mut self, count: usize) {
         let straight_min = if self.exact { 1 } else { STRAIGHT_MIN };
         match &mut self.taking {

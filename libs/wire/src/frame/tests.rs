@@ -46,10 +46,10 @@ fn feed(input: &mut Input, mut bytes: &[u8], step: usize) -> Result<Vec<Taken>, 
         if bytes.is_empty() {
             return Ok(taken);
         }
-        let room = input.room();
-        assert!(!room.is_empty(), "there is always room");
-        let count = room.len().min(bytes.len()).min(step);
-        room[..count].copy_from_slice(&bytes[..count]);
+        let space = input.space();
+        assert!(!space.is_empty(), "there is always room");
+        let count = space.len().min(bytes.len()).min(step);
+        space[..count].copy_from_slice(&bytes[..count]);
         bytes = &bytes[count..];
         input.filled(count);
     }

@@ -102,7 +102,7 @@ impl Connection<'_> {
     fn poll_run(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
         // Before looking: a call in between is not missed.
         self.shared.task.register(context.waker());
-        self.transport.begin_turn();
+        self.transport.begin_slice();
         loop {
             let is_overdue = self.follow_rotation();
             let drains = self.follow_route();

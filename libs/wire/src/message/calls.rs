@@ -61,8 +61,8 @@ macro_rules! calls {
 
             /// Writes the fixed part.
             pub fn put(&self, out: &mut Vec<u8>) {
-                let room = implied_class(self.operation());
-                match self { $(Self::$variant { $($argument),* } => { $($argument.encode(room, out);)* })* }
+                let space = implied_class(self.operation());
+                match self { $(Self::$variant { $($argument),* } => { $($argument.encode(space, out);)* })* }
             }
 
             /// Reads a request. `None`: this version has no such call.
@@ -124,8 +124,8 @@ calls! {
     fn devices() -> Vec<DeviceStatus>;
     #[call(CreateMember, CREATE_MEMBER = 2, Guest, Some(request.device))]
     fn create_member(request: CreateMember) -> CreatedMember;
-    #[call(Append, APPEND = 3, Guest, Some(member.device), APPEND_RESERVE = 21 if *room == SpaceClass::Reserve)]
-    fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: SpaceClass) -> u64;
+    #[call(Append, APPEND = 3, Guest, Some(member.device), APPEND_RESERVE = 21 if *space == SpaceClass::Reserve)]
+    fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, space: SpaceClass) -> u64;
     #[call(Flush, FLUSH = 4, Guest, Some(request.device))]
     fn flush(request: FlushRequest) -> ();
     #[call(Confirm, CONFIRM = 5, Guest, Some(member.device))]
@@ -142,7 +142,7 @@ calls! {
     fn trim_manifest(member: MemberRef, border: u64, undecided: Vec<u64>) -> ();
     #[call(Registered, REGISTERED = 10, Bulk, None)]
     fn registered(view: RegisterView) -> ();
-    #[call(PutShard, PUT_SHARD = 11, Bulk, Some(request.device), PUT_SHARD_FREE = 23 if request.room == SpaceClass::Free)]
+    #[call(PutShard, PUT_SHARD = 11, Bulk, Some(request.device), PUT_SHARD_FREE = 23 if request.space == SpaceClass::Free)]
     fn put_shard(request: PutShard) -> ();
     #[call(ReadShard, READ_SHARD = 12, Guest, Some(device))]
     fn read_shard(device: DeviceId, shard: ShardId, offset: u64, length: u32) -> Buf;
@@ -156,9 +156,9 @@ calls! {
     fn delete_segments(segments: Vec<SegmentName>) -> ();
     #[call(ListShards, LIST_SHARDS = 17, Bulk, Some(device))]
     fn list_shards(device: DeviceId, volume: VolumeId, after: Option<ShardId>, limit: u32) -> Vec<ShardInfo>;
-    #[call(AppendShard, APPEND_SHARD = 18, Guest, Some(device), APPEND_SHARD_RESERVE = 22 if *room == SpaceClass::Reserve)]
+    #[call(AppendShard, APPEND_SHARD = 18, Guest, Some(device), APPEND_SHARD_RESERVE = 22 if *space == SpaceClass::Reserve)]
     fn append_shard(
-        device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, room: SpaceClass,
+        device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, space: SpaceClass,
     ) -> u64;
     #[call(FinishShard, FINISH_SHARD = 19, Guest, Some(device))]
     fn finish_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, bytes: u64, hash: [u8; 32]) -> ();

@@ -74,7 +74,7 @@ impl Part for SpaceClass {
     }
     fn decode(message: &mut Message<'_>) -> Result<Self, Malformed> {
         match message.implied_class {
-            Some(room) => Ok(room),
+            Some(space) => Ok(space),
             None => Ok(if message.get()? { Self::Reserve } else { Self::Free }),
         }
     }
@@ -82,11 +82,11 @@ impl Part for SpaceClass {
 
 impl Part for AppendMode {
     fn encode(&self, implied_class: Option<SpaceClass>, out: &mut Vec<u8>) {
-        self.room.encode(implied_class, out);
+        self.space.encode(implied_class, out);
         self.flush.put(out);
     }
     fn decode(message: &mut Message<'_>) -> Result<Self, Malformed> {
-        Ok(Self { room: message.get()?, flush: message.get()? })
+        Ok(Self { space: message.get()?, flush: message.get()? })
     }
 }
 
@@ -96,14 +96,14 @@ impl Part for PutShard {
         self.shard.put(out);
         self.epoch.put(out);
         self.hash.put(out);
-        self.room.encode(implied_class, out);
+        self.space.encode(implied_class, out);
     }
     fn move_bulk(&mut self, payload: &mut Payload) {
         self.data.move_bulk(payload);
     }
     fn decode(message: &mut Message<'_>) -> Result<Self, Malformed> {
         let (device, shard, epoch, hash) = (message.get()?, message.get()?, message.get()?, message.get()?);
-        Ok(Self { device, shard, epoch, hash, data: message.get()?, room: message.get()? })
+        Ok(Self { device, shard, epoch, hash, data: message.get()?, space: message.get()? })
     }
 }
 

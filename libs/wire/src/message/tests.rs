@@ -15,7 +15,7 @@ use xsan_types::{
 struct Dice(Random);
 
 impl Dice {
-    fn room(&mut self) -> SpaceClass {
+    fn space(&mut self) -> SpaceClass {
         if self.word().is_multiple_of(2) { SpaceClass::Free } else { SpaceClass::Reserve }
     }
 
@@ -109,14 +109,14 @@ impl Dice {
                 segment: self.segment(),
                 offset: self.word(),
                 data: self.buf(),
-                room: self.room(),
+                space: self.space(),
             },
             Ask::AppendWith {
                 member: self.member(),
                 segment: self.segment(),
                 offset: self.word(),
                 data: self.buf(),
-                mode: AppendMode { room: self.room(), flush: true },
+                mode: AppendMode { space: self.space(), flush: true },
             },
             Ask::AppendShardWith {
                 device: self.device(),
@@ -124,7 +124,7 @@ impl Dice {
                 shard: self.shard(),
                 offset: self.word(),
                 data: vec![self.buf()],
-                mode: AppendMode { room: self.room(), flush: false },
+                mode: AppendMode { space: self.space(), flush: false },
             },
             Ask::Flush {
                 request: FlushRequest {
@@ -162,7 +162,7 @@ impl Dice {
                     epoch: Epoch(self.word()),
                     hash: self.hash(),
                     data: vec![self.buf(), self.buf()],
-                    room: self.room(),
+                    space: self.space(),
                 },
             },
             Ask::ReadShard { device: self.device(), shard: self.shard(), offset: self.word(), length: self.small() },
@@ -173,7 +173,7 @@ impl Dice {
                     epoch: Epoch(self.word()),
                     hash: self.hash(),
                     data: vec![self.buf(), self.buf()],
-                    room: self.room(),
+                    space: self.space(),
                 },
                 priority: self.priority(),
             },
@@ -200,7 +200,7 @@ impl Dice {
                 shard: self.shard(),
                 offset: self.word(),
                 data: vec![self.buf()],
-                room: self.room(),
+                space: self.space(),
             },
             Ask::FinishShard {
                 device: self.device(),

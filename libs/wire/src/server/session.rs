@@ -100,7 +100,7 @@ impl Session<'_> {
         if self.worker.has_changed() {
             self.transport.stream_mut().register_here().map_err(ConnectError::Io)?;
         }
-        self.transport.begin_turn();
+        self.transport.begin_slice();
         loop {
             if self.entry.is_cut() {
                 return Poll::Ready(Ok(()));
@@ -183,7 +183,7 @@ impl Session<'_> {
 
     /// Reads what is there and begins what it asks. `true`: there was any.
     fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, ConnectError> {
-        // Also without reading: frames may have waited for room, and what begins now must be polled.
+        // Also without reading: frames may have waited for space, and what begins now must be polled.
         let mut progress = false;
         loop {
             progress |= self.take_frames()?;
@@ -203,7 +203,7 @@ impl Session<'_> {
         }
     }
 
-    /// Begins what has come, as far as there is room. `true`: there was any.
+    /// Begins what has come, as far as there is space. `true`: there was any.
     fn take_frames(&mut self) -> Result<bool, ConnectError> {
         let mut taken = false;
         while self.has_space()

@@ -26,7 +26,7 @@ async fn every_call(node: &dyn NodeApi) -> Vec<String> {
         epoch: Epoch(6),
         hash: [7; 32],
         data: pieces,
-        room: SpaceClass::Reserve,
+        space: SpaceClass::Reserve,
     };
     let view = RegisterView { volume: VOLUME, generation: Generation(3), set: Some(set()), deleted: true };
     let read = |read: Result<xsan_env::Buf, NodeError>| read.map(|bytes| seen(&[bytes]));

@@ -40,7 +40,7 @@ fn requests() -> Vec<NodeRequest> {
         Ask::CreateMember {
             request: CreateMember { device, volume, set: set(), manifest: vec![sealed(1), sealed(2)] },
         },
-        Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), room: SpaceClass::Free },
+        Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), space: SpaceClass::Free },
         Ask::Flush {
             request: FlushRequest {
                 device,
@@ -63,7 +63,7 @@ fn requests() -> Vec<NodeRequest> {
                 epoch: Epoch(3),
                 hash: [0xab; 32],
                 data: vec![data()],
-                room: SpaceClass::Reserve,
+                space: SpaceClass::Reserve,
             },
         },
         Ask::ReadShard { device, shard: shard(1), offset: 8192, length: 4096 },
@@ -78,18 +78,18 @@ fn requests() -> Vec<NodeRequest> {
             shard: shard(1),
             offset: 65_536,
             data: vec![data()],
-            room: SpaceClass::Free,
+            space: SpaceClass::Free,
         },
         Ask::FinishShard { device, incarnation: Incarnation(99), shard: shard(1), bytes: 65_540, hash: [0xcd; 32] },
         Ask::HoldShard { request: HoldShard { device, shard: shard(2), epoch: Epoch(4), hash: [0xce; 32] } },
-        Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), room: SpaceClass::Reserve },
+        Ask::Append { member: member(), segment: segment(6), offset: 512, data: data(), space: SpaceClass::Reserve },
         Ask::AppendShard {
             device,
             incarnation: Incarnation(99),
             shard: shard(1),
             offset: 65_536,
             data: vec![data()],
-            room: SpaceClass::Reserve,
+            space: SpaceClass::Reserve,
         },
         Ask::PutShard {
             request: PutShard {
@@ -98,7 +98,7 @@ fn requests() -> Vec<NodeRequest> {
                 epoch: Epoch(3),
                 hash: [0xab; 32],
                 data: vec![data()],
-                room: SpaceClass::Free,
+                space: SpaceClass::Free,
             },
         },
         Ask::PutShardWith {
@@ -108,7 +108,7 @@ fn requests() -> Vec<NodeRequest> {
                 epoch: Epoch(3),
                 hash: [0xab; 32],
                 data: vec![data()],
-                room: SpaceClass::Reserve,
+                space: SpaceClass::Reserve,
             },
             priority: Priority::Rebuild,
         },
@@ -275,7 +275,7 @@ fn version_2_under_tls_is_written_as_frozen() {
 fn the_calls_of_version_3_are_written_as_frozen() {
     let (device, incarnation, data) = (DeviceId(7), Incarnation(99), Buf::copied(b"bulk"));
     let [flushed, plain] =
-        [(SpaceClass::Free, true), (SpaceClass::Reserve, false)].map(|(room, flush)| AppendMode { room, flush });
+        [(SpaceClass::Free, true), (SpaceClass::Reserve, false)].map(|(space, flush)| AppendMode { space, flush });
     let requests = vec![
         NodeRequest::AppendWith {
             member: member(),
@@ -306,7 +306,7 @@ fn version_1_is_read_as_frozen() {
     assert_eq!(frozen.len(), goldens().len());
     for ((name, bytes), golden) in frozen.iter().zip(goldens()) {
         let mut input = Input::new(pool.clone(), Bounds::PEERS, false);
-        input.room()[..bytes.len()].copy_from_slice(bytes);
+        input.space()[..bytes.len()].copy_from_slice(bytes);
         input.filled(bytes.len());
         let frame = input.next_frame().expect("sound").expect("all of it");
         assert_eq!(frame.header, golden.header, "{name}");

@@ -84,7 +84,7 @@ async fn shard_promises(remote: &RemoteNode, incarnation: Incarnation) {
     let hash = *blake3::hash(&data).as_bytes();
     let pieces = vec![data.slice(..1 << 20), data.slice(1 << 20..)];
     let put =
-        PutShard { device: DEVICE, shard: shard(4), epoch: Epoch(1), hash, data: pieces, room: SpaceClass::Reserve };
+        PutShard { device: DEVICE, shard: shard(4), epoch: Epoch(1), hash, data: pieces, space: SpaceClass::Reserve };
     assert_eq!(remote.put_shard(put).await, Ok(()));
     let read = remote.read_shard(DEVICE, shard(4), 1 << 20, (1 << 20) + 8192).await.expect("read");
     assert_eq!(*read, data[1 << 20..]);

@@ -204,7 +204,7 @@ async fn stranger(env: &Env, far: &Pair, bytes: &[u8]) -> Vec<u8> {
 
 fn refusal_in(bytes: &[u8]) -> Refusal {
     let mut input = Input::new(BufPool::new(0, 0), Bounds::HANDSHAKE, false);
-    input.room()[..bytes.len()].copy_from_slice(bytes);
+    input.space()[..bytes.len()].copy_from_slice(bytes);
     input.filled(bytes.len());
     let frame = input.next_frame().expect("a frame").expect("all of it");
     assert_eq!(frame.header.kind, Kind::Refusal);
@@ -274,7 +274,7 @@ fn an_oversize_frame_ends_the_connection_before_or_after_the_handshake() {
         bytes.extend(request);
         let answer = stranger(&env, &far, &bytes).await;
         let mut input = Input::new(BufPool::new(0, 0), Bounds::HANDSHAKE, false);
-        input.room()[..answer.len()].copy_from_slice(&answer);
+        input.space()[..answer.len()].copy_from_slice(&answer);
         input.filled(answer.len());
         let welcome = input.next_frame().expect("sound").expect("all of it");
         assert_eq!(decode::<Welcome>(welcome.meta).expect("readable").node, SERVER, "welcomed, then hung up on");
@@ -295,7 +295,7 @@ fn a_request_that_makes_no_sense_is_answered_and_the_connection_goes_on() {
         let mut input = Input::new(BufPool::new(0, 0), Bounds::PEERS, false);
         let mut statuses = Vec::new();
         while statuses.len() < 4 {
-            let count = ours.read(input.room()).await.expect("still there");
+            let count = ours.read(input.space()).await.expect("still there");
             assert!(count > 0, "the connection goes on");
             input.filled(count);
             while let Some(frame) = input.next_frame().expect("sound") {
@@ -324,7 +324,7 @@ fn a_request_behind_the_goodbye_is_refused_and_what_was_begun_is_answered() {
         let mut input = Input::new(BufPool::new(0, 0), Bounds::PEERS, false);
         let mut seen = Vec::new();
         loop {
-            let count = ours.read(input.room()).await.expect("still there");
+            let count = ours.read(input.space()).await.expect("still there");
             if count == 0 {
                 break;
             }

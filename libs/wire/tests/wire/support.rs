@@ -331,7 +331,7 @@ impl NodeApi for Recorder {
         self.answer(format!("{view:?}"), ())
     }
     fn put_shard(&self, request: PutShard) -> NodeResult<()> {
-        let PutShard { device, shard, epoch, hash, data, room: _ } = request;
+        let PutShard { device, shard, epoch, hash, data, space: _ } = request;
         self.answer(format!("put {device} {shard} {epoch} {hash:?} {}", seen(&data)), ())
     }
     fn read_shard(&self, device: DeviceId, shard: ShardId, offset: u64, length: u32) -> NodeResult<Buf> {

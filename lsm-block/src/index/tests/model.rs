@@ -281,7 +281,7 @@ impl World {
             None => Index::new(VOLUME, store, cache),
         };
         self.index = index.with_policy(self.policy);
-        self.tell_pins();
+        self.report_pins();
         let border = self.registered.map_or(0, |root| root.border);
         // What is decided and not listed is deleted (P7).
         let listed = self.listed();
@@ -509,7 +509,7 @@ fn a_stale_copy_does_not_count_when_the_trees_are_zeroed_as_a_whole() {
 
 /// Counts too low let live segments go, or end all checkpoints.
 #[test]
-fn counts_that_are_wrong_are_mended_before_anything_is_lost() {
+fn counts_that_are_wrong_are_repaired_before_anything_is_lost() {
     for wrong in [1, 0, 99, 5000, i64::MAX] {
         let index = index_with_runs(&MemoryStore::new(MemoryConfig::default()));
         let blocks: Vec<Change> = (0..100).map(|lba| data(lba, lba + 1, 1, lba as u32)).collect();

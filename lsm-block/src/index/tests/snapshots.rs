@@ -30,7 +30,7 @@ impl World {
         now(Index::open(volume, Arc::new(self.store.clone()), Arc::default(), at)).expect("a pinned checkpoint opens")
     }
 
-    pub fn tell_pins(&self) {
+    pub fn report_pins(&self) {
         let pins: Vec<CheckpointRef> = self.pins.values().map(|(pin, _)| *pin).collect();
         self.index.set_pins(&pins);
     }
@@ -41,7 +41,7 @@ impl World {
         if self.checkpoint() && self.registered != before {
             let pin = self.registered.expect("just registered");
             self.pins.insert(pin.segment.number, (pin, self.frozen.clone()));
-            self.tell_pins();
+            self.report_pins();
         } else {
             self.restart();
         }
@@ -51,7 +51,7 @@ impl World {
         let at = self.dice.below(self.pins.len().max(1) as u64) as usize;
         if let Some(root) = self.pins.keys().nth(at).copied() {
             self.pins.remove(&root);
-            self.tell_pins();
+            self.report_pins();
         }
     }
 
@@ -134,7 +134,7 @@ fn snapshots_keep_their_blocks_whatever_happens_to_the_volume() {
         rollbacks += u32::from(world.went_back);
         // Without pins a volume keeps nothing but what is alive.
         world.pins.clear();
-        world.tell_pins();
+        world.report_pins();
         loop {
             let before = world.registered;
             if !world.checkpoint() {

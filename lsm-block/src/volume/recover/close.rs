@@ -32,7 +32,7 @@ impl Journal {
     }
 
     /// Whether every member of the set has answered, with all that it has acknowledged.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn is_intact(&self) -> bool {
         !self.is_incomplete() && self.members.iter().all(|(_, closed)| closed.state >= MemberState::Whole)
     }
 

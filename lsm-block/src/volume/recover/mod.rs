@@ -265,7 +265,7 @@ impl<'a> Recovery<'a> {
                 unreadable.clear();
             }
             (is_retry, self.suspicion, self.steps) = (true, None, 0);
-            self.whole_journal = journal.is_whole().then(|| journal.clone());
+            self.whole_journal = journal.is_intact().then(|| journal.clone());
             match self.apply(&journal).await {
                 Ok(found) if self.still_say(&journal).await => return Ok((journal, found)),
                 Ok(_) => self.wait("a journal member changed while it was read".to_owned()).await?,

@@ -68,9 +68,9 @@ fn repair_frames_for(check: PayloadCheck, bytes: &mut [u8]) {
             at += 1;
             continue;
         }
-        let room = bytes.len() - at - HEADER_BYTES;
-        let meta = u32_at(bytes, at + 24).min(room);
-        let payload = u32_at(bytes, at + 28).min(room - meta);
+        let space = bytes.len() - at - HEADER_BYTES;
+        let meta = u32_at(bytes, at + 24).min(space);
+        let payload = u32_at(bytes, at + 28).min(space - meta);
         let (head, rest) = bytes[at..].split_at_mut(HEADER_BYTES + meta);
         head[24..28].copy_from_slice(&(meta as u32).to_le_bytes());
         head[28..32].copy_from_slice(&(payload as u32).to_le_bytes());
@@ -91,9 +91,9 @@ fn run(bytes: &[u8]) -> Outcome {
     input.set_check(check);
     let (mut rest, mut at, mut seen) = (bytes, 0, 0u64);
     while !rest.is_empty() {
-        let room = input.room();
-        let count = room.len().min(rest.len()).min(1 + cuts.roll(5000));
-        room[..count].copy_from_slice(&rest[..count]);
+        let space = input.space();
+        let count = space.len().min(rest.len()).min(1 + cuts.roll(5000));
+        space[..count].copy_from_slice(&rest[..count]);
         rest = &rest[count..];
         input.filled(count);
         loop {

@@ -86,9 +86,9 @@ fn answered(heard: &[u8], pool: BufPool) -> Outcome {
     let mut input = Input::new(pool, Bounds::PEERS, false);
     let (mut rest, mut shape, mut frames) = (heard, 0u64, 0);
     while !rest.is_empty() {
-        let room = input.room();
-        let count = room.len().min(rest.len());
-        room[..count].copy_from_slice(&rest[..count]);
+        let space = input.space();
+        let count = space.len().min(rest.len());
+        space[..count].copy_from_slice(&rest[..count]);
         rest = &rest[count..];
         input.filled(count);
         while let Some(frame) = input.next_frame().expect("a server speaks in frames") {

@@ -200,8 +200,8 @@ pub fn walk<M: Model>(model: &M, walks: Walks) -> Report {
         states += way.steps;
         depth = depth.max(way.steps);
         if way.broken.is_some() {
-            let told = walk_once(model, seed, walks.steps_max, true);
-            let story = Story { steps: told.words, broken: told.broken.unwrap_or("(not repeated)") };
+            let reported = walk_once(model, seed, walks.steps_max, true);
+            let story = Story { steps: reported.words, broken: reported.broken.unwrap_or("(not repeated)") };
             return Report { outcome: Outcome::Violation(story), states, depth };
         }
     }

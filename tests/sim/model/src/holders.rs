@@ -432,11 +432,11 @@ impl Holders {
             }
         }
         let is_blank = !self.rows && state.segment == Segment::Open || state.segment == Segment::Dropped;
-        let is_whole = |position: usize| state.shards[position].has(now.target[position]) || is_blank;
+        let is_intact = |position: usize| state.shards[position].has(now.target[position]) || is_blank;
         for node in
             (state.gone - state.emptied).iter().filter(|node| state.left_by(*node, state.newest).next().is_some())
         {
-            if state.left_by(node, state.newest).all(is_whole)
+            if state.left_by(node, state.newest).all(is_intact)
                 || self.hopeless
                 || !self.hold(HolderRule::RebuiltBeforeMark)
             {
@@ -586,7 +586,7 @@ impl Holders {
             next.reader = None;
             return (next, format!("n{node} has shard {position}"));
         }
-        // A newer map also says that a node is gone for good. Until the reader knows it, that node is away, and waited
+        // A newer map also says that a node is gone for good. Until the reader knows it, that node is offline, and waited
         // for.
         let is_newer = state.known[usize::from(node)] > reader.map || !state.is_there(node) && given_up.is_none();
         if state.newest > reader.map && is_newer && self.hold(HolderRule::NewerMapReported) {

@@ -1,7 +1,7 @@
 //! Rows and bands (P9), both called rows here: they go straight to k + m devices, a small record follows them through
 //! the journal, a FLUSH leaves a mark there, and a take-over looks for the rows.
 //!
-//! One block, one owner and one taker, f = 1. The journal set is on n0 and n3. The rows of a write go to n0, n1 and n2
+//! One block, one owner and one successor, f = 1. The journal set is on n0 and n3. The rows of a write go to n0, n1 and n2
 //! (k = 2, m = 1); a write whose rows fail is repeated inline. Devices of rows know of no generation: a row may
 //! arrive after the take-over. There is no crash of the owner: to do nothing any more is one of the ways it can go on.
 
@@ -22,9 +22,9 @@ rules! {
         WaitForUnits = "wait-for-units", "P9: a taker waits for rows that it cannot reach";
         Superseded = "superseded", "P9: unless another record that it has read has the same version or a newer one";
         AbsentIsSkipped = "absent-is-skipped", "P9: a record without its row is left out, the log does not end there";
-        LostIsTold = "lost-is-told", "P9: but under a flush mark, reading its block fails";
+        LostIsReported = "lost-is-reported", "P9: but under a flush mark, reading its block fails";
         LostNeedsProof = "lost-needs-proof", "P9: without one, only if more than m of its nodes were given up";
-        DoubtIsTold = "doubt-is-told", "P9: else the volume is marked suspect";
+        DoubtIsReported = "doubt-is-reported", "P9: else the volume is marked suspect";
         PowerExplains = "power-explains", "P9: unless every member has lost power";
         AnswerAfterFlush = "answer-after-flush", "P4: an append is answered as flushed only after a flush, whatever the disk reports";
         EveryMemberFlushed = "every-member-flushed", "P4: FLUSH needs no call only if every member has answered so";
@@ -83,7 +83,7 @@ struct Node {
     has_restarted: bool,
     /// It lost power: a member here has what it flushed.
     lost_power: bool,
-    /// The taker closed the member here.
+    /// The successor closed the member here.
     is_closed: bool,
     /// Entries that the member here has, has flushed, and has answered for. Gaps are left to the model of a volume.
     stored: u8,
@@ -104,9 +104,9 @@ enum Flush {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-enum Taker {
+enum Successor {
     #[default]
-    Away,
+    Offline,
     Closing,
     /// Looks for the rows of so many entries. `is_intact`: it has read a member that kept its power.
     Looking {
@@ -145,8 +145,8 @@ pub struct State {
     owner_is_gone: bool,
     acknowledged: Bits,
     flush: Flush,
-    taker: Taker,
-    /// Nodes that reported their rows to the taker, and for each attempt those that have its row.
+    successor: Successor,
+    /// Nodes that reported their rows to the successor, and for each attempt those that have its row.
     asked: Bits,
     seen: [Bits; ATTEMPTS_MAX],
     /// The newest write that R7 promises, that was acknowledged, and that was flushed; 0 is none.
@@ -193,9 +193,9 @@ eager=1 (nodes may flush with any append)";
         (RowRule::WaitForUnits, "large=1 pc=2"),
         (RowRule::Superseded, "large=1 small=1 rot=2"),
         (RowRule::AbsentIsSkipped, "large=1 small=1 flush=1 blackout=1"),
-        (RowRule::LostIsTold, "large=1 flush=1 rot=2"),
+        (RowRule::LostIsReported, "large=1 flush=1 rot=2"),
         (RowRule::LostNeedsProof, "large=1 flush=1 blackout=1"),
-        (RowRule::DoubtIsTold, "large=1 rot=2"),
+        (RowRule::DoubtIsReported, "large=1 rot=2"),
         (RowRule::PowerExplains, "large=1 flush=1 blackout=1"),
         (RowRule::SameVersion, "large=1 small=1 again=1"),
         (RowRule::AnswerAfterFlush, "eager=1 small=1 flush=1 blackout=1"),
@@ -265,9 +265,9 @@ impl State {
         if attempt.nodes.is_empty() { self.append(Entry::Record(id)) } else { Some(self) }
     }
 
-    /// A serving taker must have everything that guests may rely on: it will never look for rows again.
+    /// A serving successor must have everything that guests may rely on: it will never look for rows again.
     fn judge(&mut self) {
-        let Taker::Serving { write, is_intact, is_suspect } = self.taker else { return };
+        let Successor::Serving { write, is_intact, is_suspect } = self.successor else { return };
         // Only a power loss of the whole set may drop an acknowledged write without a mark.
         let is_silent = write < self.newest_acknowledged && is_intact && !is_suspect;
         let is_plain_blackout = self.owner_is_gone && self.damaged.is_empty();
@@ -452,13 +452,13 @@ impl Rows {
         }
     }
 
-    fn taker_steps(&self, state: &State, steps: &mut Steps<State>) {
-        match state.taker {
-            Taker::Away => {
-                let next = State { taker: Taker::Closing, ..*state };
+    fn successor_steps(&self, state: &State, steps: &mut Steps<State>) {
+        match state.successor {
+            Successor::Offline => {
+                let next = State { successor: Successor::Closing, ..*state };
                 steps.add(next, || "a taker takes the volume".to_owned());
             }
-            Taker::Closing => {
+            Successor::Closing => {
                 for node in MEMBERS {
                     if !state.node(node).is_down && !state.node(node).is_closed {
                         let mut next = *state;
@@ -468,7 +468,7 @@ impl Rows {
                 }
                 read_members(state, steps);
             }
-            Taker::Looking { entries, is_intact } => {
+            Successor::Looking { entries, is_intact } => {
                 let mut unasked = (0..3).filter(|node| !state.node(*node).is_down && !state.asked.has(*node));
                 // One order will do: failures may come between any two answers.
                 let Some(node) = unasked.next() else { return self.commit(state, entries, is_intact, steps) };
@@ -479,7 +479,7 @@ impl Rows {
                 }
                 steps.add(next, || format!("n{node} reports its rows to the taker"));
             }
-            Taker::Serving { .. } => {}
+            Successor::Serving { .. } => {}
         }
     }
 
@@ -522,14 +522,14 @@ impl Rows {
                 return;
             }
             let is_proven = marked.has(id) || (attempt.nodes - given_up).count() < K;
-            if self.hold(RowRule::LostIsTold) && (is_proven || !self.hold(RowRule::LostNeedsProof)) {
+            if self.hold(RowRule::LostIsReported) && (is_proven || !self.hold(RowRule::LostNeedsProof)) {
                 present.push(Attempt { write: FAILS, ..attempt });
                 continue;
             }
-            is_suspect |= may_be_owed && self.hold(RowRule::DoubtIsTold);
+            is_suspect |= may_be_owed && self.hold(RowRule::DoubtIsReported);
         }
         let write = present.iter().max_by_key(|attempt| attempt.version).map_or(0, |attempt| attempt.write);
-        let mut next = State { taker: Taker::Serving { write, is_intact, is_suspect }, ..*state };
+        let mut next = State { successor: Successor::Serving { write, is_intact, is_suspect }, ..*state };
         next.judge();
         steps.add(next, || format!("the taker commits and serves with w{write}, suspect: {is_suspect}"));
     }
@@ -539,7 +539,7 @@ impl Rows {
 fn read_members(state: &State, steps: &mut Steps<State>) {
     let answers = |node: &u8| state.node(*node).is_closed && !state.node(*node).is_down;
     let mut read = |entries: u8, is_intact: bool, from: &str| {
-        let next = State { taker: Taker::Looking { entries, is_intact }, ..*state };
+        let next = State { successor: Successor::Looking { entries, is_intact }, ..*state };
         steps.add(next, || format!("the taker reads {from}: {entries} entries"));
     };
     let mut has_whole = false;
@@ -605,7 +605,7 @@ fn failure_steps(state: &State, steps: &mut Steps<State>) {
         (0..NODES).for_each(|node| stop(&mut next, node, true));
         next.owner_is_gone = true;
         next.flush = Flush::Idle;
-        next.taker = Taker::Away;
+        next.successor = Successor::Offline;
         (next.asked, next.seen) = (Bits::NONE, Default::default());
         count_failure(&mut next, Bits::below(NODES));
         steps.add_failure(next, || "everything loses power and what was not flushed".to_owned());
@@ -645,14 +645,14 @@ impl Model for Rows {
         if !state.owner_is_gone {
             self.owner_steps(state, steps);
         }
-        let is_over = matches!(state.taker, Taker::Serving { .. });
+        let is_over = matches!(state.successor, Successor::Serving { .. });
         if is_over && state.owner_is_gone {
             return;
         }
         (0..NODES).for_each(|node| self.node_steps(state, node, steps));
-        self.taker_steps(state, steps);
+        self.successor_steps(state, steps);
         if !is_over {
-            // Later failures take nothing from a taker that has re-sealed what it found.
+            // Later failures take nothing from a successor that has re-sealed what it found.
             failure_steps(state, steps);
         }
     }

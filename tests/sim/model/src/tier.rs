@@ -168,10 +168,10 @@ impl Tier {
             }
             steps.add(next, || "the owner's host dies and is replaced, or mounts the share".to_owned());
         }
-        let is_whole =
+        let is_intact =
             state.object == Object::Whole || (state.object == Object::Local && !self.hold(TierRule::ReadElsewhere));
         if !state.owner.has_verified
-            && (is_whole || (state.object == Object::Wrong && !self.hold(TierRule::VerifiedFirst)))
+            && (is_intact || (state.object == Object::Wrong && !self.hold(TierRule::VerifiedFirst)))
         {
             let mut next = *state;
             next.owner.has_verified = true;

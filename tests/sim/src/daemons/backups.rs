@@ -251,7 +251,7 @@ pub(super) async fn check(fleet: &Fleet) {
     let machine = fleet.machines().into_iter().find(|machine| Some(machine.name()) == node);
     fleet.cables.cut(&machine.expect("a host runs the backup").address());
     next_success(fleet, "no other host takes the backup over").await;
-    fleet.cables.mend();
+    fleet.cables.repair();
     share.0.lock().hangs = true;
     until(fleet, "a hung repository is not reported", || is_late_and_failed(fleet)).await;
     assert_eq!(most_snapshots(), 1, "snapshots besides the base are left");

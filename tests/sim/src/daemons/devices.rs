@@ -142,7 +142,7 @@ async fn fail_over(fleet: &Arc<Fleet>, story: &mut Story, old: &Machine, pid: u6
     let (before_return, before_map) = (story.some_time(), story.some_time());
     let returns = async {
         fleet.env.sleep(before_return).await;
-        if is_cut { fleet.cables.mend() } else { fleet.start(old).await }
+        if is_cut { fleet.cables.repair() } else { fleet.start(old).await }
     };
     let map = async {
         fleet.env.sleep(before_map).await;

@@ -178,7 +178,7 @@ impl Fleet {
             fleet.scheme = Scheme::replica(2).expect("a scheme");
         }
         if has_small_disks {
-            fleet.shape.room = Some(xsan_node::format::DEVICE_BYTES_MIN);
+            fleet.shape.space = Some(xsan_node::format::DEVICE_BYTES_MIN);
             fleet.shape.tuning = Tuning { segment_bytes: 2 << 20, clean_gain_bytes: 2 << 20, ..Tuning::default() };
         }
         executor.note(|| format!("the cluster is {layout:?}"));
@@ -226,7 +226,7 @@ impl Fleet {
         // Tiny pages make an index take 8 % of its data, which alone exceeds the margin of a rebuild reserve.
         shape.tuning.index.page_bytes_max = lsm_block::index::Policy::default().page_bytes_max;
         let mut fleet = Self::new(executor, dice, shape, Options::default());
-        (fleet.shape.room, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN), false);
+        (fleet.shape.space, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN), false);
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         fleet.form(HOSTS).await;
         Arc::new(fleet)
@@ -244,7 +244,7 @@ impl Fleet {
         };
         shape.tuning = Tuning { segment_bytes: 2 << 20, clean_gain_bytes: 2 << 20, index, ..Tuning::default() };
         let mut fleet = Self::new(executor, dice, shape, Options::default());
-        (fleet.shape.room, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN), false);
+        (fleet.shape.space, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN), false);
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         fleet.form(if dice.chance(700) { 3 } else { HOSTS }).await;
         Arc::new(fleet)
@@ -282,7 +282,7 @@ impl Fleet {
             env,
             canary: options.canary,
             tally: Tally::default(),
-            shape: Shape { room: None, ..shape },
+            shape: Shape { space: None, ..shape },
             scheme: Scheme::rs(2, 1).expect("a scheme"),
             roles: &[Role::Host; 3],
             has_small_witness: !options.beyond,
@@ -382,9 +382,9 @@ impl Fleet {
             let Some(status) = serving.map(|attached| attached.volume.status()) else {
                 return Some(format!("{name} is served by nobody"));
             };
-            let is_whole =
+            let is_intact =
                 status.members.len() == status.members_wanted && status.segments_with_holes == 0 && !status.unchecked;
-            (!is_whole).then(|| format!("{name} is not whole: {status:?}"))
+            (!is_intact).then(|| format!("{name} is not whole: {status:?}"))
         };
         self.seats().iter().find_map(lacks)
     }
@@ -394,11 +394,11 @@ impl Fleet {
     }
 
     fn new_machine(&self, number: u64, role: Role) -> Arc<Machine> {
-        let room = self
+        let space = self
             .shape
-            .room
+            .space
             .or((role == Role::Witness && self.has_small_witness).then_some(xsan_node::format::DEVICE_BYTES_MIN));
-        let mut machine = Machine::new(&self.env, number, &Shape { room, ..self.shape.clone() }, self.canary);
+        let mut machine = Machine::new(&self.env, number, &Shape { space, ..self.shape.clone() }, self.canary);
         machine.role = role;
         if machine.is_witness() {
             self.cables.make_remote(&machine.address());

@@ -37,7 +37,7 @@ pub fn simulate_full_pool(seed: u64) -> Result<Report, Box<Failure>> {
         let mut story = Story::new(&fleet, dice);
         let home = story.machine();
         let host = home.daemon().expect("it runs").host;
-        let usable_bytes = fleet.status().await.pools[0].room.usable_bytes.expect("all hosts respond");
+        let usable_bytes = fleet.status().await.pools[0].space.usable_bytes.expect("all hosts respond");
         let tenth = usable_bytes / 10 / PIECE_BYTES;
         let is_trashed = |name: &str| fleet.view().trashed_named(name).is_some();
 

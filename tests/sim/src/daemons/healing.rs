@@ -152,19 +152,19 @@ impl Healing {
         let (host, asked) = (reader.daemon().expect("it runs").host, self.host());
         // Those with open rows first: a canary is to fail by them.
         for idle in self.idle.iter().rev() {
-            let is_whole = status.volumes.iter().any(|one| one.name == idle.name && one.redundancy == "whole");
-            let checked = if is_whole { idle.check(&host).await } else { idle.check_lost(&host, &asked).await };
+            let is_intact = status.volumes.iter().any(|one| one.name == idle.name && one.redundancy == "whole");
+            let checked = if is_intact { idle.check(&host).await } else { idle.check_lost(&host, &asked).await };
             if let Err(why) = checked {
                 self.fleet
                     .executor
-                    .fail(format!("{} after too many losses (called whole: {is_whole}): {why}", idle.name));
+                    .fail(format!("{} after too many losses (called whole: {is_intact}): {why}", idle.name));
             }
         }
     }
 
     /// Until the map has forgotten them.
     async fn give_up(&self, devices: [DeviceId; 2]) {
-        if self.fleet.canary == Canary::GivenUpIsAway {
+        if self.fleet.canary == Canary::GivenUpIsOffline {
             self.fleet.command(Command::AutoOut { devices: devices.into(), epoch: self.fleet.view().epoch }).await;
         } else {
             for device in devices {
@@ -223,8 +223,8 @@ impl Healing {
         self.story.note(|| format!("the disk of {} dies", machine.name()));
         machine.storage.set_dead(true);
         self.fleet.env.sleep(PROBED_WITHIN).await;
-        let told = machine.daemon().expect("it runs").host.report().await;
-        if !told.devices.iter().any(|device| device.failed) {
+        let reported = machine.daemon().expect("it runs").host.report().await;
+        if !reported.devices.iter().any(|device| device.failed) {
             self.fleet.executor.fail(format!("the dead disk of {} is taken for well", machine.name()));
         }
     }

@@ -90,7 +90,7 @@ pub fn simulate_missed_report(seed: u64) -> Result<Report, Box<Failure>> {
             fleet.cables.break_link(&caller.address(), &machine.address(), Breakage::OneWay);
         }
         fleet.env.sleep(BLOCKED_FOR).await;
-        fleet.cables.mend();
+        fleet.cables.repair();
         jobs_end(&fleet, "after a report was missed").await;
         Report::default()
     })

@@ -30,7 +30,7 @@ impl Story {
     pub(super) async fn link_breaks(&mut self) -> &'static str {
         let (one, breakage) = self.break_some_link();
         self.without_pauses(None, self.all_name(&one, breakage)).await;
-        self.fleet.cables.mend();
+        self.fleet.cables.repair();
         "after a link was broken"
     }
 
@@ -44,7 +44,7 @@ impl Story {
         self.restart_guests_elsewhere(&machine);
         self.all_go_on("while a host moves no data").await;
         self.all_name(&machine, Breakage::SmallMtu).await;
-        self.fleet.cables.mend();
+        self.fleet.cables.repair();
         "after a switch port dropped large packets"
     }
 

@@ -390,7 +390,7 @@ impl Machine {
         };
         // On small disks, an index that is merged in steps also exceeds the cache.
         let scaled =
-            shape.room.map_or(usize::MAX, |_| 2 * shape.tuning.index.step_bytes as usize).min(PAGE_CACHE_BYTES);
+            shape.space.map_or(usize::MAX, |_| 2 * shape.tuning.index.step_bytes as usize).min(PAGE_CACHE_BYTES);
         let page_cache_bytes = if is_modelled { usize::MAX } else { scaled };
         let host =
             Host::run(&env, parts, HostOptions { page_cache_bytes, tuning: shape.tuning, ..HostOptions::default() })

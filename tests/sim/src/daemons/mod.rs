@@ -124,7 +124,7 @@ async fn main(executor: Executor, seed: u64, options: Options, features: Feature
         Canary::HoldIsIgnored => return upgrade::run(executor.clone(), seed, options).await,
         Canary::WritesNeverAge => _ = story().await.disk_hangs().await,
         Canary::NeverProbes => _ = Healing::begin(story().await).await.disk_dies_in_a_quiet_pool().await,
-        Canary::GivenUpIsAway => Healing::begin(story().await).await.too_many_disks_are_lost().await,
+        Canary::GivenUpIsOffline => Healing::begin(story().await).await.too_many_disks_are_lost().await,
         _ => return Box::pin(mixed::run(&executor, seed, options, features)).await,
     }
     Report::default()

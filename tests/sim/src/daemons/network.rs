@@ -108,17 +108,17 @@ impl Cables {
         }
     }
 
-    /// Nothing comes from this host or to it until [`Cables::mend`].
+    /// Nothing comes from this host or to it until [`Cables::repair`].
     pub(super) fn cut(&self, address: &str) {
         lock(&self.cut_off).insert(address.to_owned());
     }
 
-    /// One link is broken until [`Cables::mend`].
+    /// One link is broken until [`Cables::repair`].
     pub(super) fn break_link(&self, one: &str, other: &str, breakage: Breakage) {
         lock(&self.broken).push((one.to_owned(), other.to_owned(), breakage));
     }
 
-    pub(super) fn mend(&self) {
+    pub(super) fn repair(&self) {
         lock(&self.cut_off).clear();
         lock(&self.broken).clear();
     }
@@ -128,7 +128,7 @@ impl Cables {
         lock(&self.broken).retain(|(one, other, _)| one != address && other != address);
     }
 
-    pub(super) fn is_mended(&self) -> bool {
+    pub(super) fn is_repaired(&self) -> bool {
         lock(&self.cut_off).is_empty() && lock(&self.broken).is_empty()
     }
 

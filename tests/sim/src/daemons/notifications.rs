@@ -12,7 +12,7 @@ use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
 use xsan_notify::{Change, Message, Target, Transport};
 
-const TOLD_WITHIN: Duration = Duration::from_secs(60);
+const REPORTED_WITHIN: Duration = Duration::from_secs(60);
 /// A host that has flapped is held down for a while, and the repair follows.
 const RESOLVED_WITHIN: Duration = Duration::from_secs(300);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -40,7 +40,7 @@ impl Inbox {
 }
 
 /// Waits until the newest message about an outage passes `test`.
-async fn told(fleet: &Fleet, within: Duration, what: &str, test: impl Fn(&Message) -> bool) -> Message {
+async fn reported(fleet: &Fleet, within: Duration, what: &str, test: impl Fn(&Message) -> bool) -> Message {
     let arrival = async {
         loop {
             match fleet.inbox.about_outages().pop().filter(&test) {
@@ -73,23 +73,23 @@ pub fn simulate_notifications(seed: u64) -> Result<Report, Box<Failure>> {
         let (mut killed, has_failed) = (vec![first], |message: &Message| message.change != Change::Resolved);
         match story.dice.below(3) {
             0 => fleet.env.sleep(Duration::from_millis(story.dice.below(40_000))).await,
-            _ => drop(told(&fleet, TOLD_WITHIN, "a host has failed", has_failed).await),
+            _ => drop(reported(&fleet, REPORTED_WITHIN, "a host has failed", has_failed).await),
         }
         killed.extend(leader().filter(|_| story.dice.below(3) > 0).inspect(|second| second.kill(&executor)));
         let names_all = |message: &Message| {
             let causes = message.problems.iter().filter(|problem| problem.code.as_str().starts_with("NODE_"));
             causes.count() == killed.len()
         };
-        told(&fleet, TOLD_WITHIN, "these hosts have failed", names_all).await;
-        fleet.env.sleep(5 * TOLD_WITHIN).await;
+        reported(&fleet, REPORTED_WITHIN, "these hosts have failed", names_all).await;
+        fleet.env.sleep(5 * REPORTED_WITHIN).await;
         let sent = fleet.inbox.about_outages();
         assert!(sent.len() <= killed.len(), "{} hosts have failed: {sent:#?}", killed.len());
         for machine in &killed {
             fleet.start(machine).await;
         }
-        told(&fleet, RESOLVED_WITHIN, "the outage has ended", |message| message.change == Change::Resolved).await;
+        reported(&fleet, RESOLVED_WITHIN, "the outage has ended", |message| message.change == Change::Resolved).await;
         let count = fleet.inbox.about_outages().len();
-        fleet.env.sleep(5 * TOLD_WITHIN).await;
+        fleet.env.sleep(5 * REPORTED_WITHIN).await;
         assert_eq!(fleet.inbox.about_outages().len(), count, "{:#?}", fleet.inbox.about_outages());
         let problems = fleet.status().await.problems;
         assert!(

@@ -122,7 +122,7 @@ struct Passing {
 
 impl Passing {
     async fn write_idle_volume(&self, layout: Layout) -> Idle {
-        let usable = self.fleet.status().await.pools[0].room.usable_bytes.expect("all hosts respond");
+        let usable = self.fleet.status().await.pools[0].space.usable_bytes.expect("all hosts respond");
         let bytes = if layout.has_small_disks { (usable * FULL_PERCENT / 100) >> 20 << 20 } else { IDLE_BYTES };
         let host = self.fleet.any().expect("all run").host;
         let idle = Idle::written(&self.fleet, &host, "idle".into(), bytes).await;
@@ -173,7 +173,7 @@ impl Passing {
         let detached = format!("is detached, and will return as {}", bay.path().display());
         let what = operation.map_or(detached, |operation| format!("fails ({operation:?})"));
         self.story.note(|| format!("{} {what}; loss of its cache: {cache_loss:?}", path.display()));
-        self.meanwhile(machine, true, || bay.mend()).await;
+        self.meanwhile(machine, true, || bay.repair()).await;
         if self.count(bay, Part::Disk) {
             self.add(machine, bay).await;
         }
@@ -231,7 +231,7 @@ impl Passing {
             host.node().advance_stamp(bay.device()).await.expect_err("flushes fail");
         }
         self.fleet.env.sleep(FAULT_MIN).await;
-        bay.mend();
+        bay.repair();
         if self.count(bay, Part::Disk) {
             self.add(machine, bay).await;
         }
@@ -245,7 +245,7 @@ impl Passing {
             self.story.note(|| format!("{} fails one write", bay.path().display()));
             bay.fail(Operation::Write, None);
             host.node().advance_stamp(bay.device()).await.expect_err("writes fail");
-            bay.mend();
+            bay.repair();
             if self.count(bay, Part::Disk) {
                 break;
             }

@@ -167,13 +167,13 @@ pub(super) async fn seat_guests(story: &mut Story) {
     }
     repository.prune(&[backup], &[], GIVEN_UP_AFTER).await.expect("the archive works");
     if story.dice.chance(500) {
-        source_is_away(story).await;
+        source_is_offline(story).await;
     }
 }
 
 /// Guests wait without an error, also if their daemon is killed meanwhile, and health says why.
-async fn source_is_away(story: &mut Story) {
-    let (fleet, machine, away) = (Arc::clone(&story.fleet), story.host(), story.some_time());
+async fn source_is_offline(story: &mut Story) {
+    let (fleet, machine, outage) = (Arc::clone(&story.fleet), story.host(), story.some_time());
     story.note(|| format!("the source is away, and the daemon of {} is killed", machine.name()));
     fleet.archive.is_offline.store(true, Ordering::Relaxed);
     fleet.command(pause(false)).await;
@@ -184,7 +184,7 @@ async fn source_is_away(story: &mut Story) {
     story.wait_for(NOTICED_WITHIN, "health reports the source", is_reported).await;
     fleet.command(pause(true)).await;
     machine.kill(&fleet.executor);
-    fleet.env.sleep(away).await;
+    fleet.env.sleep(outage).await;
     fleet.start(&machine).await;
     fleet.env.sleep(story.some_time()).await;
     fleet.archive.is_offline.store(false, Ordering::Relaxed);

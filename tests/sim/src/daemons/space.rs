@@ -434,8 +434,8 @@ impl Scenario {
         if !leads(&home) && !leads(&other) {
             let watch = self.watch().await;
             self.fleet.cables.break_link(&home.address(), &other.address(), Breakage::Unrelayed);
-            watch.during(self.disks[LARGE].overwrite(&self.fleet, 30), async { self.fleet.cables.mend() }).await;
-            self.fleet.cables.mend();
+            watch.during(self.disks[LARGE].overwrite(&self.fleet, 30), async { self.fleet.cables.repair() }).await;
+            self.fleet.cables.repair();
             self.heal().await;
         }
     }
@@ -455,7 +455,7 @@ impl Scenario {
 
     /// One guest takes all that it can get. The others go on.
     async fn fill_up(&mut self) {
-        let shown = self.fleet.status().await.pools[0].room.free_bytes.unwrap_or(0);
+        let shown = self.fleet.status().await.pools[0].space.free_bytes.unwrap_or(0);
         let filler = &mut self.disks[FILLER];
         while filler.write(&self.fleet, filler.stamps.len() as u64).await {}
         let (written, percent) = (filler.needed_bytes(), self.percent());
@@ -512,7 +512,7 @@ pub(super) async fn run(story: Story, seed: u64, faults: u64) {
     let fleet = Arc::clone(&story.fleet);
     let status = fleet.status().await;
     let usable_bytes =
-        status.pools.iter().find(|pool| pool.name == POOL).and_then(|pool| pool.room.usable_bytes).expect("a pool");
+        status.pools.iter().find(|pool| pool.name == POOL).and_then(|pool| pool.space.usable_bytes).expect("a pool");
     let mut scenario = Scenario { story, fleet: Arc::clone(&fleet), disks: Vec::new(), usable_bytes };
     scenario.create_volumes(Crowd::of(seed)).await;
     if scenario.story.dice.chance(300) {

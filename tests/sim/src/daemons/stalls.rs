@@ -111,7 +111,7 @@ impl Story {
             }
             _ => {}
         }
-        machine.storage.mend();
+        machine.storage.repair();
         if machine.daemon().is_none() {
             self.fleet.start(&machine).await;
         }
@@ -124,7 +124,7 @@ impl Story {
         let host = self.other_than(machine).daemon().expect("it runs").host;
         let how = DeleteVolume { now: true, ..DeleteVolume::default() };
         trash::delete(&*host, &deleted.name, how).await.expect("a volume is deleted while a disk stalls");
-        machine.storage.mend();
+        machine.storage.repair();
         self.wait_until_online(machine).await;
         self.all_is_whole("after a disk stalled").await;
 
@@ -160,7 +160,7 @@ impl Story {
         self.wait_for(NOTICED_WITHIN, "the other disk is scrubbed", || is_repaired(damaged[1])).await;
         self.wait_until_offline(machine).await;
         assert!(host.scrubber().report().is_running, "the pass waits for the stalled disk");
-        machine.storage.mend();
+        machine.storage.repair();
         self.wait_for(REPAIRED_WITHIN, "the scrub ends", || async { !host.scrubber().report().is_running }).await;
         // After many stalls a disk stays offline for longer than a pass waits, and the pass must say so.
         let is_complete = host.scrubber().report().unread == 0;

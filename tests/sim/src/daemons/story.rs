@@ -23,8 +23,8 @@ const GOES_ON_WITHIN: Duration = Duration::from_secs(40);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// All that was missed meanwhile is there again.
 const WHOLE_WITHIN: Duration = Duration::from_secs(120);
-/// How long something is away, at most, in milliseconds.
-const AWAY_MS: u64 = 20_000;
+/// How long something is offline, at most, in milliseconds.
+const OUTAGE_MS: u64 = 20_000;
 /// Hosts at the end.
 const HOSTS_MAX: usize = 6;
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -57,7 +57,7 @@ impl Story {
     }
 
     pub(super) fn some_time(&mut self) -> Duration {
-        Duration::from_millis(self.dice.skewed(AWAY_MS))
+        Duration::from_millis(self.dice.skewed(OUTAGE_MS))
     }
 
     pub(super) fn machine(&mut self) -> Arc<Machine> {
@@ -100,28 +100,28 @@ impl Story {
     }
 
     async fn daemon_is_killed(&mut self) -> &'static str {
-        let (machine, away) = (self.machine(), self.some_time());
-        self.note(|| format!("the daemon of {} is killed, for {away:?}", machine.name()));
+        let (machine, outage) = (self.machine(), self.some_time());
+        self.note(|| format!("the daemon of {} is killed, for {outage:?}", machine.name()));
         machine.kill(&self.fleet.executor);
-        self.without_pauses(Some(&machine), self.fleet.env.sleep(away)).await;
+        self.without_pauses(Some(&machine), self.fleet.env.sleep(outage)).await;
         self.fleet.start(&machine).await;
         "after a daemon was killed"
     }
 
     async fn daemon_is_restarted(&mut self) -> &'static str {
-        let (machine, away) = (self.machine(), self.some_time());
-        self.note(|| format!("the daemon of {} is stopped, for {away:?}", machine.name()));
+        let (machine, outage) = (self.machine(), self.some_time());
+        self.note(|| format!("the daemon of {} is stopped, for {outage:?}", machine.name()));
         self.without_pauses(Some(&machine), machine.close(&self.fleet.executor)).await;
-        self.without_pauses(Some(&machine), self.fleet.env.sleep(away)).await;
+        self.without_pauses(Some(&machine), self.fleet.env.sleep(outage)).await;
         self.fleet.start(&machine).await;
         "after a daemon was restarted"
     }
 
     async fn host_loses_power(&mut self) -> &'static str {
-        let (machine, away) = (self.machine(), self.some_time());
-        self.note(|| format!("{} loses power, for {away:?}", machine.name()));
+        let (machine, outage) = (self.machine(), self.some_time());
+        self.note(|| format!("{} loses power, for {outage:?}", machine.name()));
         self.power_off(&machine).await;
-        self.fleet.env.sleep(away).await;
+        self.fleet.env.sleep(outage).await;
         self.fleet.start(&machine).await;
         "after a host lost power"
     }
@@ -151,25 +151,25 @@ impl Story {
     }
 
     async fn host_is_cut_off(&mut self) -> &'static str {
-        let (machine, away) = (self.machine(), self.some_time());
-        self.note(|| format!("{} is cut off for {away:?}", machine.name()));
+        let (machine, outage) = (self.machine(), self.some_time());
+        self.note(|| format!("{} is cut off for {outage:?}", machine.name()));
         self.fleet.cables.cut(&machine.address());
-        self.without_pauses(Some(&machine), self.fleet.env.sleep(away)).await;
-        self.fleet.cables.mend();
+        self.without_pauses(Some(&machine), self.fleet.env.sleep(outage)).await;
+        self.fleet.cables.repair();
         "after a host was cut off"
     }
 
     /// That of a guest's own host: it has a member of the guest's journal. A take-over meanwhile must not wait for it either.
     pub(super) async fn disk_hangs(&mut self) -> &'static str {
-        let (machine, away) = (self.seat().home(), self.some_time());
+        let (machine, outage) = (self.seat().home(), self.some_time());
         // By a copy of the dice: seeds that were found before mean what they meant.
         let only_writes = self.dice.clone().chance(400) || self.fleet.canary == Canary::WritesNeverAge;
         let what = if only_writes { Operation::Write } else { Operation::Any };
         self.note(|| {
-            format!("the disk of {} hangs ({what:?}), for {away:?} and until all guests go on", machine.name())
+            format!("the disk of {} hangs ({what:?}), for {outage:?} and until all guests go on", machine.name())
         });
         machine.storage.hang(what);
-        self.fleet.env.sleep(away).await;
+        self.fleet.env.sleep(outage).await;
         self.all_go_on("while a disk hangs").await;
         let env = self.fleet.env.clone();
         if env.timeout(GOES_ON_WITHIN, self.volume_is_moved()).await.is_none() {
@@ -178,7 +178,7 @@ impl Story {
         self.all_go_on("after a move while a disk hangs").await;
         self.is_called_down(&machine).await;
         self.all_are_said_to_be_served().await;
-        machine.storage.mend();
+        machine.storage.repair();
         "after a disk hung"
     }
 
@@ -237,13 +237,13 @@ impl Story {
 
     /// By mistake, while its guest runs: somebody else wants it back.
     async fn volume_is_deleted(&mut self) -> &'static str {
-        let (seat, one, other, away) = (self.seat(), self.machine(), self.machine(), self.some_time());
+        let (seat, one, other, outage) = (self.seat(), self.machine(), self.machine(), self.some_time());
         let name = &seat.volume.name;
         let (Some(one), Some(other)) = (one.daemon(), other.daemon()) else { return "" };
         let how = DeleteVolume { force: true, ..DeleteVolume::default() };
         let deleted = trash::delete(&*one.host, name, how).await;
-        self.note(|| format!("{name} is deleted, for {away:?}: {deleted:?}"));
-        self.fleet.env.sleep(away).await;
+        self.note(|| format!("{name} is deleted, for {outage:?}: {deleted:?}"));
+        self.fleet.env.sleep(outage).await;
         Cluster::catch_up(&*other.host).await;
         let restored = trash::restore(&*other.host, name, Default::default()).await;
         self.note(|| format!("{name} is restored: {restored:?}"));
@@ -262,11 +262,11 @@ impl Story {
 
     /// The source's host is lost before the guest has moved. It starts where it was to go.
     async fn migration_is_cut_short(&mut self) -> &'static str {
-        let (seat, away) = (self.seat(), self.some_time());
+        let (seat, outage) = (self.seat(), self.some_time());
         let source = seat.home();
         let target = self.other_than(&source);
         let Some(opened) = self.open_at_target(&seat, &target).await else { return "" };
-        self.note(|| format!("{} loses power in the middle, for {away:?}", source.name()));
+        self.note(|| format!("{} loses power in the middle, for {outage:?}", source.name()));
         for lost in self.fleet.seats().iter().filter(|seat| seat.home().number == source.number) {
             lost.lose();
             // Those that did not migrate start there, too.
@@ -275,7 +275,7 @@ impl Story {
         source.power_off(&self.fleet.executor, &mut self.dice);
         drop(opened);
         self.all_go_on("while the source of a migration is away").await;
-        self.fleet.env.sleep(away).await;
+        self.fleet.env.sleep(outage).await;
         self.fleet.start(&source).await;
         "after the source of a migration was lost"
     }
@@ -307,12 +307,12 @@ impl Story {
 
     /// Else the next thing that happens is one too many.
     pub(super) async fn all_is_whole(&self, when: &str) {
-        let is_whole = async {
+        let is_intact = async {
             while self.fleet.lacks().is_some() {
                 self.fleet.env.sleep(LOOK_EVERY).await;
             }
         };
-        if self.fleet.env.timeout(WHOLE_WITHIN, is_whole).await.is_none() {
+        if self.fleet.env.timeout(WHOLE_WITHIN, is_intact).await.is_none() {
             let lacks = self.fleet.lacks().unwrap_or_default();
             self.fleet.executor.fail(format!("{lacks}, {WHOLE_WITHIN:?} {when}"));
         }

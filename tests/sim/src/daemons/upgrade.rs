@@ -103,11 +103,11 @@ async fn leader(fleet: &Fleet) -> Arc<Machine> {
 
 /// Kills a daemon after `delay`, and starts it again later.
 async fn restart(story: &mut Story, machine: &Machine, delay: Duration) {
-    let (fleet, away) = (Arc::clone(&story.fleet), story.some_time());
+    let (fleet, outage) = (Arc::clone(&story.fleet), story.some_time());
     fleet.env.sleep(delay).await;
-    story.note(|| format!("the daemon of the leader {} is killed, for {away:?}", machine.name()));
+    story.note(|| format!("the daemon of the leader {} is killed, for {outage:?}", machine.name()));
     machine.kill(&fleet.executor);
-    fleet.env.sleep(away).await;
+    fleet.env.sleep(outage).await;
     fleet.start(machine).await;
 }
 

@@ -94,7 +94,7 @@ impl Story {
             self.fleet.env.sleep(DETECTED_WITHIN).await;
             self.all_go_on("while a link is broken").await;
         }
-        self.fleet.cables.mend();
+        self.fleet.cables.repair();
     }
 
     /// One host writes more than the witness can keep, and then only the other one runs. Its guests verify what they read.
@@ -263,7 +263,7 @@ async fn measure(story: &mut Story) -> Pauses {
 }
 
 async fn settle(story: &Story) {
-    story.fleet.cables.mend();
+    story.fleet.cables.repair();
     story.is_healthy().await;
     longest_of_all(story).await;
 }
@@ -296,7 +296,7 @@ pub fn simulate_late_stand_in(seed: u64) -> Result<(), Box<Failure>> {
             epoch: fleet.view().epoch,
             hash: *blake3::hash(&data).as_bytes(),
             data: vec![data],
-            room: SpaceClass::Reserve,
+            space: SpaceClass::Reserve,
         };
         witness.daemon().expect("it runs").host.node().put_shard(request).await.expect("it is stored");
         // A new map that changes no device.

@@ -16,12 +16,12 @@ pub async fn holds(world: &World) -> Result<(), Broken> {
     }
     for volume in &world.volumes {
         let Some(engine) = world.engine(volume) else { return Err(format!("{} is not served", volume.name)) };
-        is_whole(volume, &engine).await?;
+        is_intact(volume, &engine).await?;
     }
     Ok(())
 }
 
-async fn is_whole(volume: &TestVolume, engine: &Volume) -> Result<(), Broken> {
+async fn is_intact(volume: &TestVolume, engine: &Volume) -> Result<(), Broken> {
     settled(engine).await.map_err(|error| format!("{}: {error}", volume.name))?;
     let status = engine.status();
     let (holes, members, wanted) = (status.segments_with_holes, status.members.len(), status.members_wanted);

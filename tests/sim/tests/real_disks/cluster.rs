@@ -98,7 +98,7 @@ impl Cluster {
                 delta_bytes_max: 256 << 10,
                 checkpoint_bytes: 6 << 20,
                 io_timeout: Duration::from_secs(20),
-                // A taker waits as long.
+                // A successor waits as long.
                 read_window: Duration::from_millis(10),
                 ..Tuning::default()
             },

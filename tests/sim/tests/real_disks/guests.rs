@@ -1,7 +1,7 @@
 //! Guests that write, zero, trim and flush at random places, many of them in the same few, and tell the story.
 
 use crate::cluster::VOLUME_BYTES;
-use crate::story::{Story, Told};
+use crate::story::{Reported, Story};
 use lsm_block::{Volume, VolumeError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -55,9 +55,9 @@ impl Guest {
     }
 
     async fn flush(&self) -> Result<(), VolumeError> {
-        let (_, began) = self.story.guest(Told::Flushing);
+        let (_, began) = self.story.guest(Reported::Flushing);
         self.volume.flush().await?;
-        self.story.guest(Told::Flushed(began));
+        self.story.guest(Reported::Flushed(began));
         Ok(())
     }
 
@@ -70,10 +70,10 @@ impl Guest {
             _ => (BLOCK_BYTES, 64),
         };
         let length = unit * self.dice.between(1, most);
-        let room = if self.dice.chance(700) && length < HOT_BYTES { HOT_BYTES } else { VOLUME_BYTES };
-        let offset = self.dice.below((room - length) / unit + 1) * unit;
+        let space = if self.dice.chance(700) && length < HOT_BYTES { HOT_BYTES } else { VOLUME_BYTES };
+        let offset = self.dice.below((space - length) / unit + 1) * unit;
         let (zeroes, fua) = (kind >= 18, self.dice.chance(100));
-        let (ticket, _) = self.story.guest(Told::Begin { offset, length, zeroes });
+        let (ticket, _) = self.story.guest(Reported::Begin { offset, length, zeroes });
         let ticket = ticket.expect("of a write");
         let done = match kind {
             18 => self.volume.zero(offset, length, fua),
@@ -81,7 +81,7 @@ impl Guest {
             _ => self.volume.write(offset, Buf::copied(&content(offset, length, ticket.stamp)), fua),
         };
         done.await?;
-        self.story.guest(Told::Acknowledged(ticket, fua));
+        self.story.guest(Reported::Acknowledged(ticket, fua));
         Ok(())
     }
 }

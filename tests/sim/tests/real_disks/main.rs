@@ -26,7 +26,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
-use story::{Flushes, Story, Told};
+use story::{Flushes, Reported, Story};
 use tokio::runtime::Handle;
 use xsan_env::memory::{Keep, MemoryDisk};
 use xsan_env::os_disk::{Backend, DiskOptions, IoDriver};
@@ -98,7 +98,7 @@ async fn record(seed: u64, backend: Backend, scheme: Scheme) -> Recording {
     for owner in 1..=OWNERS {
         let volume = cluster.take_over(Arc::new(story.clone())).await.expect("the volume is taken over");
         let image = read_bytes(&volume, 0, VOLUME_BYTES).await.expect("the volume reads");
-        story.guest(Told::Settled(Arc::new(image)));
+        story.guest(Reported::Settled(Arc::new(image)));
         guests::run(&story, &volume, &mut dice, owner < OWNERS).await;
         if owner == OWNERS {
             volume.close().await.expect("handed over");

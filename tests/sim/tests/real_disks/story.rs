@@ -21,13 +21,13 @@ enum Event {
     /// One that began as this event is answered: of a write so many bytes are done. `None`: it failed, and is tried
     /// again.
     Answered(usize, usize, Option<usize>),
-    Guest(Told),
+    Guest(Reported),
     Registered(VolumeId, Generation, u64, ChangeToken, RegisterChange),
 }
 
 /// What the model is told.
 #[derive(Clone)]
-pub enum Told {
+pub enum Reported {
     Begin {
         offset: u64,
         length: u64,
@@ -74,13 +74,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Tells the model; a write's ticket, a flush's number.
-fn tell(model: &mut Model, told: &Told) -> (Option<Ticket>, u64) {
-    match told {
-        Told::Begin { offset, length, zeroes } => return (Some(model.begin(*offset, *length, *zeroes)), 0),
-        Told::Acknowledged(ticket, durable) => model.acknowledge(*ticket, *durable).expect("not found missing before"),
-        Told::Flushing => return (None, model.flushing()),
-        Told::Flushed(began) => model.flushed(*began),
-        Told::Settled(image) => model.settle(image).expect("no power was lost"),
+fn tell(model: &mut Model, reported: &Reported) -> (Option<Ticket>, u64) {
+    match reported {
+        Reported::Begin { offset, length, zeroes } => return (Some(model.begin(*offset, *length, *zeroes)), 0),
+        Reported::Acknowledged(ticket, durable) => {
+            model.acknowledge(*ticket, *durable).expect("not found missing before")
+        }
+        Reported::Flushing => return (None, model.flushing()),
+        Reported::Flushed(began) => model.flushed(*began),
+        Reported::Settled(image) => model.settle(image).expect("no power was lost"),
     }
     (None, 0)
 }
@@ -99,11 +101,11 @@ impl Story {
     }
 
     /// A guest tells the model.
-    pub fn guest(&self, told: Told) -> (Option<Ticket>, u64) {
+    pub fn guest(&self, reported: Reported) -> (Option<Ticket>, u64) {
         let mut events = lock(&self.events);
-        let answer = tell(&mut lock(&self.model), &told);
-        let is_flushed = matches!(told, Told::Flushed(_));
-        events.all.push(Event::Guest(told));
+        let answer = tell(&mut lock(&self.model), &reported);
+        let is_flushed = matches!(reported, Reported::Flushed(_));
+        events.all.push(Event::Guest(reported));
         if is_flushed {
             let now = events.all.len();
             events.borders.push(now);
@@ -125,8 +127,8 @@ impl Story {
     pub fn model(&self, until: usize, bytes: u64) -> Model {
         let mut model = Model::new(bytes, false);
         for event in &lock(&self.events).all[..until] {
-            if let Event::Guest(told) = event {
-                tell(&mut model, told);
+            if let Event::Guest(reported) = event {
+                tell(&mut model, reported);
             }
         }
         model

@@ -162,11 +162,11 @@ fn agrees_with_all_orders(histories: u64, generate: impl Fn(&mut Random) -> Vec<
 
 /// The operations it names have no order; nor do they have one if all writes of zeroes are added that it leaves out.
 fn is_proven(violation: &Violation, operations: &[Operation]) {
-    let told = &violation.operations;
-    assert!(!has_order(told), "no contradiction: {violation} of {}", text(operations));
+    let reported = &violation.operations;
+    assert!(!has_order(reported), "no contradiction: {violation} of {}", text(operations));
     let of_zeroes = |other: &Operation| other.is(Kind::Write) && other.value == ZEROES;
     let with_zeroes: Vec<Operation> =
-        operations.iter().filter(|other| of_zeroes(other) || told.contains(other)).copied().collect();
+        operations.iter().filter(|other| of_zeroes(other) || reported.contains(other)).copied().collect();
     assert!(!has_order(&with_zeroes), "incomplete: {violation} of {}", text(operations));
 }
 

@@ -156,10 +156,10 @@ impl Volume {
         }
     }
 
-    /// A taker's checkpoint is the volume from now on: what guests were told must be in it.
+    /// A successor's checkpoint is the volume from now on: what guests were told must be in it.
     fn judge(&self, state: &mut State, checkpoint: &Checkpoint) {
         for block in 0..usize::from(self.bounds.blocks) {
-            if state.rank(checkpoint.index[block].record) < state.rank(state.told[block].newest) {
+            if state.rank(checkpoint.index[block].record) < state.rank(state.reported[block].newest) {
                 state.broken = Some(Broken::AcknowledgedLost);
             } else if state.outage.is_unnoticed(state, block, checkpoint.index[block].record) {
                 state.broken = Some(Broken::UnnoticedLoss);
@@ -190,23 +190,23 @@ impl Volume {
         }
     }
 
-    /// The commit is known: the taker serves on its new, empty set, at once or when older confirmations have run out.
+    /// The commit is known: the successor serves on its new, empty set, at once or when older confirmations have run out.
     pub(super) fn serve(&self, state: &mut State, process: usize, checkpoint: Checkpoint, set: u8) {
-        let taker = state.owners[process];
-        if taker.phase == Phase::Serving {
+        let successor = state.owners[process];
+        if successor.phase == Phase::Serving {
             // It did not wait for this answer: only without rule `serve-after-commit`.
             return;
         }
-        let must_wait = self.bounds.window && self.hold(Rule::TakerWaits) && taker.first_closed.is_some();
-        let Some(open) = state.new_segment(taker.generation) else {
+        let must_wait = self.bounds.window && self.hold(Rule::SuccessorWaits) && successor.first_closed.is_some();
+        let Some(open) = state.new_segment(successor.generation) else {
             state.owners[process] = Owner::default();
             return;
         };
         state.owners[process] = Owner {
             phase: if must_wait { Phase::Waiting } else { Phase::Serving },
-            generation: taker.generation,
+            generation: successor.generation,
             set: Some(set),
-            first_closed: taker.first_closed.filter(|_| must_wait),
+            first_closed: successor.first_closed.filter(|_| must_wait),
             open,
             unsealed: Bits::one(open),
             sealed: checkpoint.listed,

@@ -1,6 +1,6 @@
 //! What goes wrong with nodes, and what guests may still rely on then (the table of R7).
 
-use super::state::{Condition, InFlight, Owner, Read, State, Told};
+use super::state::{Condition, InFlight, Owner, Read, Reported, State};
 use super::{Volume, VolumeRule as Rule};
 use crate::bits::Bits;
 use crate::check::Steps;
@@ -181,15 +181,15 @@ impl Volume {
             return;
         }
         self.note_promises(state);
-        for told in &mut state.told {
-            *told = Told { newest: told.flushed, ..*told };
+        for reported in &mut state.reported {
+            *reported = Reported { newest: reported.flushed, ..*reported };
         }
         // Answers to what was sent before may still be on their way.
         state.records.iter_mut().skip(1).for_each(|record| record.is_at_risk = true);
         // The guest of a running read may not rely on more either.
         for process in 0..state.owners.len() {
             let Some(read) = state.owners[process].read else { continue };
-            let flushed = state.told[usize::from(read.block)].flushed;
+            let flushed = state.reported[usize::from(read.block)].flushed;
             if state.rank(flushed) < state.rank(read.known) {
                 state.owners[process].read = Some(Read { known: flushed, ..read });
             }

@@ -1,7 +1,7 @@
 //! One volume: its journal sets, owners, register and segments under failures (P1-P8 and P10).
 //!
 //! Up to two processes own the volume one after the other, and a stale one goes on doing everything it can. Each owner
-//! appends records, seals segments, changes its journal set, cleans, checkpoints and deletes. A taker closes, reads,
+//! appends records, seals segments, changes its journal set, cleans, checkpoints and deletes. A successor closes, reads,
 //! re-seals and commits step by step, and may die after each.
 //!
 //! The modules follow who acts: `owner` serves guests, `upkeep` seals, checkpoints and deletes, `clean` copies, `change`
@@ -57,7 +57,7 @@ rules! {
         BorderAwaitsCopies = "border-awaits-copies", "P7: no checkpoint decides the name of a copy in flight";
         CopyHasEveryPosition = "copy-has-every-position", "P7: a copy stands for its sources when every position has it (or its stand-ins: see that model)";
         ReadsConfirmed = "reads-confirmed", "P8: every member confirms a read after the look-up";
-        TakerWaits = "taker-waits", "P8: a taker serves when confirmations from before its first close have run out";
+        SuccessorWaits = "successor-waits", "P8: a successor serves when confirmations from before its first close have run out";
         HandOverSealed = "hand-over-sealed", "P10: who hands over has sealed and checkpointed everything";
         HandOverWaited = "hand-over-waited", "P8, P10: a taker that has not waited yet does not hand over: the next one does not wait";
         CloseDrains = "close-drains", "P10.2: a close is answered when nothing is in flight any more";
@@ -66,7 +66,7 @@ rules! {
         DamageIsKnown = "damage-is-known", "P10.3: a live member tells how far it has written: if less can be read, the others are needed";
         OutageProven = "outage-proven", "P10.3: silent members are left out only if more than f hosts have lost power";
         OutageOverlaps = "outage-overlaps", "P10.3: a host counts only if it has not heard from the member between both power losses";
-        SurvivorIsTold = "survivor-is-told", "P10.4: the volume is suspect if unflushed writes may be lost and its guest may still run";
+        SurvivorIsReported = "survivor-is-reported", "P10.4: the volume is suspect if unflushed writes may be lost and its guest may still run";
         Watermarks = "watermarks", "P3: a restarted member knows how far it had written, by marks that are not on its disk";
         ReopenedIsNew = "reopened-is-new", "P3: a reopened device has a new incarnation, although its process is the same";
         ReopenedIsFlushed = "reopened-is-flushed", "P3: after a fault of its disk, a reopened member counts as after a power loss";
@@ -106,8 +106,9 @@ impl Volume {
         let all: Vec<u8> = (0..self.bounds.nodes()).collect();
         let up: Bits = all.iter().copied().filter(|node| state.node(*node).is_up).collect();
         let is_offline = |node: &u8| state.node(*node).is_lost || self.bounds.shrink && !state.node(*node).is_up;
-        let away = all.iter().copied().filter(is_offline).count();
-        let size = if self.bounds.alone { 1 } else { usize::from(self.bounds.members()).saturating_sub(away).max(2) };
+        let offline = all.iter().copied().filter(is_offline).count();
+        let size =
+            if self.bounds.alone { 1 } else { usize::from(self.bounds.members()).saturating_sub(offline).max(2) };
         let mut choices: Vec<Bits> = vec![up.iter().take(size).collect()];
         let from_the_end: Vec<u8> = up.iter().collect();
         choices.push(from_the_end.into_iter().rev().take(size).collect());
@@ -184,7 +185,7 @@ impl Model for Volume {
             register: Register { generation: 1, set: Some(0), checkpoint },
             news: Default::default(),
             requests: Default::default(),
-            told: [state::Told::default(); BLOCKS_MAX],
+            reported: [state::Reported::default(); BLOCKS_MAX],
             failed: if self.bounds.alone {
                 (self.bounds.members()..).take(self.bounds.f.into()).collect()
             } else {
@@ -216,7 +217,7 @@ impl Model for Volume {
     fn successors(&self, state: &State, steps: &mut Steps<State>) {
         for process in 0..state::OWNERS {
             match state.owners[process].phase {
-                Phase::Away => self.take(state, process, steps),
+                Phase::Offline => self.take(state, process, steps),
                 Phase::Serving => {
                     self.guest_steps(state, process, steps);
                     self.upkeep_steps(state, process, steps);

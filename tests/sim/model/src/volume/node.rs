@@ -137,10 +137,10 @@ impl Volume {
             return;
         }
         let mut next = *state;
-        let told = &mut next.sets[usize::from(set)].members[place];
-        told.flushed |= asked;
+        let reported = &mut next.sets[usize::from(set)].members[place];
+        reported.flushed |= asked;
         if self.hold(Rule::FlushBeginsAfter) {
-            told.durable |= told.stored;
+            reported.durable |= reported.stored;
         }
         let how = if self.hold(Rule::FlushBeginsAfter) { "flushes" } else { "joins a flush that began earlier" };
         steps.add(next, || format!("n{} {how} for J{set}, answers", member.node));

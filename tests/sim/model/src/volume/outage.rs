@@ -64,8 +64,8 @@ impl Volume {
     /// More than f nodes have failed. The guest does not know that.
     pub(super) fn note_promises(&self, state: &mut State) {
         for block in (0..BLOCKS_MAX).filter(|_| self.bounds.outage) {
-            if state.rank(state.told[block].newest) > state.rank(state.outage.promised[block]) {
-                state.outage.promised[block] = state.told[block].newest;
+            if state.rank(state.reported[block].newest) > state.rank(state.outage.promised[block]) {
+                state.outage.promised[block] = state.reported[block].newest;
             }
         }
     }
@@ -114,6 +114,6 @@ impl Volume {
     /// P10.4: the guest counts as running unless its host is a witness.
     pub(super) fn mark_for_survivor(&self, state: &mut State, is_partial: bool) {
         let may_run = !(state.outage.witnesses.has(GUEST_HOST) && state.node(GUEST_HOST).is_up);
-        state.outage.is_suspect |= self.bounds.outage && is_partial && may_run && self.hold(Rule::SurvivorIsTold);
+        state.outage.is_suspect |= self.bounds.outage && is_partial && may_run && self.hold(Rule::SurvivorIsReported);
     }
 }

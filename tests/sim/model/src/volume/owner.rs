@@ -35,7 +35,7 @@ impl Volume {
                 block,
                 generation: owner.generation,
                 is_trim,
-                known: state.told[usize::from(block)].newest,
+                known: state.reported[usize::from(block)].newest,
                 is_late: committed > owner.generation,
                 is_at_risk: false,
             };
@@ -109,7 +109,7 @@ impl Volume {
             let mut next = *state;
             next.owners[process].flushing = Bits::NONE;
             for record in owner.flushing.iter() {
-                next.tell_flushed(state.records[usize::from(record)].block, record);
+                next.report_flushed(state.records[usize::from(record)].block, record);
             }
             steps.add(next, || format!("O{process} completes FLUSH of {}", owner.flushing));
         }
@@ -130,7 +130,7 @@ impl Volume {
     fn start_read(&self, state: &State, process: usize, steps: &mut Steps<State>) {
         let owner = &state.owners[process];
         for block in 0..self.bounds.blocks {
-            let known = state.told[usize::from(block)].newest;
+            let known = state.reported[usize::from(block)].newest;
             let found = owner.index[usize::from(block)];
             if known == ZEROES && found.record == ZEROES {
                 continue;

@@ -6,7 +6,7 @@ use super::{Volume, VolumeRule as Rule};
 use crate::bits::Bits;
 use crate::check::Steps;
 
-/// What a taker reads from members: records, and names of sealed segments.
+/// What a successor reads from members: records, and names of sealed segments.
 struct Found {
     records: Bits,
     names: Bits,
@@ -38,7 +38,7 @@ impl Volume {
         });
     }
 
-    /// What a taker does until it serves.
+    /// What a successor does until it serves.
     pub(super) fn recovery_steps(&self, state: &State, process: usize, steps: &mut Steps<State>) {
         let owner = &state.owners[process];
         if state.left.owner_crashes > 0 {
@@ -60,7 +60,7 @@ impl Volume {
                     self.hand_over(state, process, steps);
                 }
             }
-            Phase::Committing | Phase::Serving | Phase::Away => {}
+            Phase::Committing | Phase::Serving | Phase::Offline => {}
         }
     }
 
@@ -80,10 +80,10 @@ impl Volume {
             if refuses {
                 next.nodes[node].in_flight = InFlight::Nothing;
             }
-            let taker = &mut next.owners[process];
-            taker.closed.add(bit);
-            taker.first_closed = taker.first_closed.or(Some((id, bit)));
-            taker.answers[place] = CloseAnswer { condition: member.condition, manifest: member.manifest };
+            let successor = &mut next.owners[process];
+            successor.closed.add(bit);
+            successor.first_closed = successor.first_closed.or(Some((id, bit)));
+            successor.answers[place] = CloseAnswer { condition: member.condition, manifest: member.manifest };
             let and = if refuses { " and refuses what is in flight" } else { "" };
             steps.add(next, || format!("n{node} closes J{id} for O{process}{and}"));
         }
@@ -117,7 +117,7 @@ impl Volume {
         }
     }
 
-    /// Whether a taker can continue with a member that has everything, so that nothing is suspect.
+    /// Whether a successor can continue with a member that has everything, so that nothing is suspect.
     pub(super) fn has_whole_source(&self, state: &State, owner: &Owner) -> bool {
         self.sources(state, owner).iter().any(|found| !found.is_partial)
     }
@@ -160,12 +160,12 @@ impl Volume {
     }
 
     fn condition(&self, at_close: &CloseAnswer, now: Condition) -> Condition {
-        let told = if self.hold(Rule::StateInEveryAnswer) { now } else { at_close.condition };
-        match told {
+        let reported = if self.hold(Rule::StateInEveryAnswer) { now } else { at_close.condition };
+        match reported {
             Condition::Unknown if !self.hold(Rule::UnknownIsLost) => Condition::Whole,
             // Only a new boot id would tell.
             Condition::Flushed if !self.hold(Rule::ReopenedIsFlushed) && !self.bounds.has_reboots() => Condition::Whole,
-            told => told,
+            reported => reported,
         }
     }
 

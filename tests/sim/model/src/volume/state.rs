@@ -211,7 +211,7 @@ pub enum Change {
     Set(u8),
     /// A new checkpoint.
     Checkpoint(Checkpoint),
-    /// A taker's checkpoint and its empty set, together.
+    /// A successor's checkpoint and its empty set, together.
     Commit(Checkpoint, u8),
     /// A clean hand-over: no set.
     HandOver,
@@ -247,7 +247,7 @@ pub struct Request {
 pub enum Phase {
     /// It owns nothing.
     #[default]
-    Away,
+    Offline,
     /// It took the volume and closes the members.
     Closing,
     /// It writes what it found into a segment of its own.
@@ -301,7 +301,7 @@ pub struct Owner {
     pub phase: Phase,
     /// Of its take.
     pub generation: u8,
-    /// Its journal set; a taker's: the one that it found registered.
+    /// Its journal set; a successor's: the one that it found registered.
     pub set: Option<u8>,
     /// The set it changes to.
     pub next_set: Option<u8>,
@@ -354,7 +354,7 @@ pub enum Broken {
 
 /// What guests may rely on for a block.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub struct Told {
+pub struct Reported {
     /// The newest version that was acknowledged or read.
     pub newest: u8,
     /// The newest version that a completed FLUSH covers.
@@ -388,7 +388,7 @@ pub struct State {
     /// Conditional writes on their way, one of each process.
     pub requests: [Request; OWNERS],
     /// What guests may rely on, by block.
-    pub told: [Told; BLOCKS_MAX],
+    pub reported: [Reported; BLOCKS_MAX],
     /// Nodes that lost power, disk, bits or everything.
     pub failed: Bits,
     /// What is known of power cuts; only with the bound `outage`.
@@ -413,12 +413,12 @@ impl Hash for Set {
 /// Places that no record, segment or set has yet are not looked at.
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        let Self { record_count, segment_count, set_count, nodes, owners, register, requests, told, .. } = self;
+        let Self { record_count, segment_count, set_count, nodes, owners, register, requests, reported, .. } = self;
         (record_count, segment_count, set_count).hash(hasher);
         self.records.iter().take(usize::from(*record_count)).for_each(|record| record.hash(hasher));
         self.segments.iter().take(usize::from(*segment_count)).for_each(|segment| segment.hash(hasher));
         self.sets.iter().take(usize::from(*set_count)).for_each(|set| set.hash(hasher));
-        (nodes, owners, register, requests, told, self.news).hash(hasher);
+        (nodes, owners, register, requests, reported, self.news).hash(hasher);
         (self.failed, self.stopping, self.left, self.broken).hash(hasher);
         // Most searches leave it empty.
         if self.outage != super::outage::Outage::default() {
@@ -503,7 +503,7 @@ impl State {
         owner.set.into_iter().chain(owner.next_set.filter(|_| with_next))
     }
 
-    /// Adds a segment of this generation; `None` if the story has no room for it.
+    /// Adds a segment of this generation; `None` if the story has no space for it.
     pub fn new_segment(&mut self, generation: u8) -> Option<u8> {
         let name = self.segment_count;
         *self.segments.get_mut(usize::from(name))? = Segment { generation, ..Segment::default() };
@@ -519,7 +519,7 @@ impl State {
         Some(name)
     }
 
-    /// Adds a record; `None` if the story has no room for it.
+    /// Adds a record; `None` if the story has no space for it.
     pub fn new_record(&mut self, record: Record) -> Option<u8> {
         let id = self.record_count;
         *self.records.get_mut(usize::from(id))? = record;
@@ -527,7 +527,7 @@ impl State {
         Some(id)
     }
 
-    /// Adds a set on these nodes; `None` if the story has no room for it.
+    /// Adds a set on these nodes; `None` if the story has no space for it.
     pub fn new_set(&mut self, generation: u8, nodes: Bits) -> Option<u8> {
         let id = self.set_count;
         let mut set = Set { generation, ..Set::default() };
@@ -576,20 +576,20 @@ impl State {
     }
 
     /// A guest completed a FLUSH of this content.
-    pub fn tell_flushed(&mut self, block: u8, record: u8) {
-        let Told { newest, flushed } = self.told[usize::from(block)];
+    pub fn report_flushed(&mut self, block: u8, record: u8) {
+        let Reported { newest, flushed } = self.reported[usize::from(block)];
         if self.rank(record) > self.rank(flushed) {
             let newest = if self.rank(record) > self.rank(newest) { record } else { newest };
-            self.told[usize::from(block)] = Told { newest, flushed: record };
+            self.reported[usize::from(block)] = Reported { newest, flushed: record };
         }
     }
 
     /// A guest was told this content: nothing older may be given from now on.
     pub fn tell(&mut self, block: u8, record: u8) {
-        let newest = self.told[usize::from(block)].newest;
+        let newest = self.reported[usize::from(block)].newest;
         let is_at_risk = self.records[usize::from(record)].is_at_risk;
         if self.rank(record) > self.rank(newest) && !is_at_risk {
-            self.told[usize::from(block)].newest = record;
+            self.reported[usize::from(block)].newest = record;
         }
     }
 }

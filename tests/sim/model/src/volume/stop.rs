@@ -23,19 +23,19 @@ impl Volume {
         }
     }
 
-    /// Progress: while nothing has failed, any one running member is enough for the newest taker.
+    /// Progress: while nothing has failed, any one running member is enough for the newest successor.
     pub(super) fn waits_after_clean_stops(&self, state: &State) -> bool {
         let has_answer = |owner: &&Owner| {
             let Some(set) = owner.set.map(|set| state.set(set)) else { return false };
             owner.closed.iter().any(|place| state.node(set.members[usize::from(place)].node).is_up)
         };
-        let takers =
+        let successors =
             state.owners.iter().filter(|it| it.phase == Phase::Closing && it.generation == state.register.generation);
         // With `outage`, a node that has recovered no longer counts as failed.
         self.bounds.budget.stops > 0
             && !self.bounds.outage
             && state.failed.is_empty()
-            && takers.filter(has_answer).any(|owner| !self.has_whole_source(state, owner))
+            && successors.filter(has_answer).any(|owner| !self.has_whole_source(state, owner))
     }
 
     fn flushed(&self, state: &State, node: u8) -> State {

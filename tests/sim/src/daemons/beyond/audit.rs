@@ -41,7 +41,7 @@ impl Audit {
                 volume.note_lost(!info.loss_unconfirmed, has_destroyed_segment(fleet, volume.id));
             }
             // Behind a broken link, a seal may have missed a host since.
-            if is_ok || info.redundancy == "whole" && fleet.cables.is_mended() {
+            if is_ok || info.redundancy == "whole" && fleet.cables.is_repaired() {
                 healthy.insert(volume.id);
             }
         }

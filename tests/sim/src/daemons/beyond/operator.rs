@@ -150,7 +150,7 @@ impl Operator {
         self.are_all_running()
             && self.drained.is_none()
             && view.devices.keys().all(works)
-            && self.fleet.cables.is_mended()
+            && self.fleet.cables.is_repaired()
             && status.nodes.iter().filter(|node| node.metadata.is_some()).count() == machines.len()
             && !status.problems.iter().any(is_of_hosts)
     }
@@ -255,7 +255,7 @@ impl Operator {
             || is_dead && !self.has_spares();
         let stopped = machine.clone().filter(|machine| machine.daemon().is_none());
         match (&problem.code, stopped) {
-            (HealthCode::LINK_BROKEN, _) => self.fleet.cables.mend(),
+            (HealthCode::LINK_BROKEN, _) => self.fleet.cables.repair(),
             (HealthCode::HISTORY_UNCONFIRMED, _) if self.stopped().is_empty() => {
                 daemon.call::<Value>("POST /v1/cluster/confirm-history", &json!({})).await?;
             }
@@ -274,8 +274,8 @@ impl Operator {
                 return Ok(self.replace(&daemon.host, &machine).await);
             }
             // Without a third host, nobody can tell a blocked link from a dead peer.
-            (HealthCode::NODE_SILENT, None) if self.has_waited(NAMED_WITHIN) && !self.fleet.cables.is_mended() => {
-                self.fleet.cables.mend();
+            (HealthCode::NODE_SILENT, None) if self.has_waited(NAMED_WITHIN) && !self.fleet.cables.is_repaired() => {
+                self.fleet.cables.repair();
             }
             (HealthCode::METADATA_SILENT, _) => match self.stopped().first() {
                 Some(machine) => self.fleet.start(machine).await,
@@ -481,7 +481,7 @@ impl Operator {
         let Some(volume) = self.volume_of(problem) else { return Ok(false) };
         let (name, copy) = (&volume.name, format!("{}-salvaged", volume.name));
         let is_advised = suggests(problem, &format!("xsan volume salvage {name} {copy}"));
-        if !is_advised || self.salvaged.contains(name) || !self.are_all_running() || !self.fleet.cables.is_mended() {
+        if !is_advised || self.salvaged.contains(name) || !self.are_all_running() || !self.fleet.cables.is_repaired() {
             return Ok(false);
         }
         // The witness opens no volumes.

@@ -53,13 +53,13 @@ impl Bay {
         lock(&self.state).path.clone()
     }
 
-    /// Requests of this kind fail until [`Bay::mend`].
+    /// Requests of this kind fail until [`Bay::repair`].
     pub fn fail(&self, operation: Operation, cache_loss: Option<Keep>) {
         let mut state = lock(&self.state);
         (state.failing, state.cache_loss) = (Some(operation), cache_loss);
     }
 
-    /// The disk vanishes. After [`Bay::mend`] it is another kernel device, at `path`.
+    /// The disk vanishes. After [`Bay::repair`] it is another kernel device, at `path`.
     pub fn detach(&self, path: PathBuf, cache_loss: Option<Keep>) {
         self.revoke_descriptors();
         self.storage.medium().power_off(cache_loss.unwrap_or(Keep::All));
@@ -67,7 +67,7 @@ impl Bay {
         (state.is_detached, state.path, state.attachment) = (true, path, state.attachment + 1);
     }
 
-    pub fn mend(&self) {
+    pub fn repair(&self) {
         let mut state = lock(&self.state);
         (state.failing, state.cache_loss, state.is_detached) = (None, None, false);
     }

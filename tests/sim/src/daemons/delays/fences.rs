@@ -23,7 +23,7 @@ impl Story {
         assert!(is_cut || reader.read(0, BYTES as u64).await.is_err(), "a fenced client reads");
         let mut successor = new.open_as("process:new:1:1:1", name).await.expect("it opens");
         successor.write(0, &[3; BYTES], 0).await.expect("the successor writes");
-        fleet.cables.mend();
+        fleet.cables.repair();
         assert!(writer.write(0, &[2; BYTES], 0).await.is_err(), "a fenced client writes");
         fleet.env.sleep(10 * SECOND).await;
         let mut writer = old.open_as("process:old:1:1:1", name).await.expect("it gets an answer");

@@ -40,7 +40,7 @@ impl Story {
         fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Unrelayed);
         each_step_is_late(fleet, coordinator, home, Operation::Takeover).await;
         last_step_is_late(fleet, coordinator, home).await;
-        fleet.cables.mend();
+        fleet.cables.repair();
         fleet.env.sleep(3 * SECOND).await;
         for kind in 1..KINDS.len() {
             request_is_late(fleet, coordinator, home, kind).await;

@@ -135,7 +135,7 @@ impl Story {
             env.sleep(lasts).await;
             match fault {
                 Fault::Freeze => fleet.executor.thaw(delayed.owner),
-                Fault::Partition | Fault::BrokenLink | Fault::BrokenLeaderLink => fleet.cables.mend(),
+                Fault::Partition | Fault::BrokenLink | Fault::BrokenLeaderLink => fleet.cables.repair(),
             }
         };
         let until = lasts.max(noticed_after) + 3 * SECOND;
@@ -152,7 +152,7 @@ impl Story {
         fleet.cables.cut(&machine.address());
         let has_quorum = || member.newest_view().map(|view| view.is_ok());
         let rename = member.propose(Command::RenameVolume { volume, name });
-        let recovery = fleet.env.sleep(IN_FLIGHT_MAX).map(|()| fleet.cables.mend());
+        let recovery = fleet.env.sleep(IN_FLIGHT_MAX).map(|()| fleet.cables.repair());
         let (outcome, ()) =
             join(while_awaited(&member.env, member.env.now(), || true, has_quorum, rename), recovery).await;
         fleet.env.sleep(3 * SECOND).await;
@@ -170,7 +170,7 @@ impl Story {
         // The first one stays in a broken connection, and the second one is repeated.
         let (route, body) = (format!("PATCH /v1/volumes/{name}"), json!({ "size": size, "shrink": true }));
         fleet.env.timeout(3 * SECOND, join(serving.resize(name, size), coordinator.call::<Value>(&route, &body))).await;
-        fleet.cables.mend();
+        fleet.cables.repair();
         fleet.env.sleep(3 * SECOND).await;
         assert_eq!(fleet.view().volume_named(name).map(|it| it.register().size), Some(3 * size), "a late shrink");
         self.all_is_whole("after an abandoned shrink").await;
@@ -190,7 +190,7 @@ impl Story {
         client.write(0, &[2; BYTES], 0).await.expect("the fence has ended with its caller");
         fence().await.expect("it is repeated");
         assert!(client.write(0, &[3; BYTES], 0).await.is_err(), "a fenced client writes");
-        fleet.cables.mend();
+        fleet.cables.repair();
         self.all_is_whole("after an abandoned fence").await;
     }
 

@@ -59,7 +59,7 @@ impl Story {
         };
         let recovery = async {
             fleet.env.sleep(OUTAGE).await;
-            fleet.cables.mend();
+            fleet.cables.repair();
         };
         join4(requests_are_abandoned(fleet, coordinator, abandoned), join_all(newcomers), former_clients, recovery)
             .await;
@@ -85,7 +85,7 @@ impl Story {
             };
             client.write(0, &[3; BYTES], 0).await.expect("the new guest writes");
             client.disconnect().await.expect("it stops");
-            fleet.cables.mend();
+            fleet.cables.repair();
         };
         join(client.write(0, &[2; BYTES], 0), restart).await.0.expect_err("its host was cut off");
         let mut client = old.open_as("process:old:1:1:1", name).await.expect("it gets an answer");

@@ -125,7 +125,7 @@ fn data(bytes: u64) -> Buf {
 
 /// Waits as the gateway does.
 async fn turn(volume: &dyn Export, bytes: u64) {
-    if let Some(turn) = volume.turn(bytes) {
+    if let Some(turn) = volume.throttle(bytes) {
         turn.await;
     }
 }

@@ -228,7 +228,7 @@ async fn flap(fleet: Arc<Fleet>, mut dice: Dice, mut ends: [String; 2]) {
             fleet.cables.break_link(&ends[0], &ends[1], breakage);
             fleet.env.sleep(Duration::from_millis(dice.between(down / 2, down))).await;
             fleet.executor.note(|| "the link works".to_owned());
-            fleet.cables.mend();
+            fleet.cables.repair();
             fleet.env.sleep(Duration::from_millis(dice.between(up / 2, up))).await;
         }
     }

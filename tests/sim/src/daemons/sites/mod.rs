@@ -195,10 +195,10 @@ impl Sites {
         for volume in fleet.status().await.volumes.iter().filter(|volume| volume.suspect.is_some()) {
             self.call::<Value>(site, &format!("DELETE /v1/volumes/{}/suspect", volume.name), json!({})).await;
         }
-        self.until("the repair after a recovery", || self.is_whole(site)).await;
+        self.until("the repair after a recovery", || self.is_intact(site)).await;
     }
 
-    async fn is_whole(&self, site: usize) -> Result<(), String> {
+    async fn is_intact(&self, site: usize) -> Result<(), String> {
         let problems = self.fleets[site].status().await.problems;
         let problem = problems
             .into_iter()
@@ -206,7 +206,7 @@ impl Sites {
         problem.map_or(Ok(()), |problem| Err(problem.message))
     }
 
-    /// At most one daemon of each site is away at a time.
+    /// At most one daemon of each site is offline at a time.
     async fn during_faults(&self, mut dice: Dice, work: impl Future<Output = ()>) {
         let is_done = std::sync::atomic::AtomicBool::new(false);
         let runs = || !is_done.load(std::sync::atomic::Ordering::Relaxed);
@@ -214,23 +214,23 @@ impl Sites {
             let fleet = &self.fleets[site];
             while runs() {
                 fleet.env.sleep(Duration::from_millis(dice.below(6_000))).await;
-                let (machine, away) =
+                let (machine, outage) =
                     (&fleet.machines()[dice.below(HOSTS) as usize], Duration::from_millis(dice.skewed(12_000)));
                 let kind = dice.below(4);
-                self.note(&format!("fault {kind} at {} of {} for {away:?}", machine.name(), NAMES[site]));
+                self.note(&format!("fault {kind} at {} of {} for {outage:?}", machine.name(), NAMES[site]));
                 match kind {
                     0 => machine.kill(&fleet.executor),
                     1 => machine.power_off(&fleet.executor, &mut dice),
                     2 => fleet.cables.cut(&machine.address()),
                     _ => addresses(1 - site).iter().for_each(|address| fleet.cables.cut(address)),
                 }
-                fleet.env.sleep(away).await;
-                fleet.cables.mend();
+                fleet.env.sleep(outage).await;
+                fleet.cables.repair();
                 if kind < 2 {
                     fleet.start(machine).await;
                 }
                 fleet.env.sleep(Duration::from_secs(2)).await;
-                self.until("the repair after a fault", || self.is_whole(site)).await;
+                self.until("the repair after a fault", || self.is_intact(site)).await;
             }
         };
         let work = async {

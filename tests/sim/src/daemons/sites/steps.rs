@@ -66,7 +66,7 @@ impl Sites {
             image = self.force(1).await;
             self.write_blocks(1, &mut image, WRITES, dice).await;
         }
-        self.fleets[1].cables.mend();
+        self.fleets[1].cables.repair();
         let work = async {
             match operation {
                 Operation::Round => {

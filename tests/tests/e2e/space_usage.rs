@@ -1,4 +1,4 @@
-//! The truth about room: what is there, what is taken, by whom. What is not known is not called nothing.
+//! The truth about space: what is there, what is taken, by whom. What is not known is not called nothing.
 
 use serde_json::Value;
 use xsan_gateway::nbd::proto::command;
@@ -67,7 +67,7 @@ async fn a_pool_that_fills_says_so_before_it_is_full() {
     assert!(is_informed());
 }
 
-/// What NBD says of a write that finds no room.
+/// What NBD says of a write that finds no space.
 const ENOSPC: u32 = 28;
 
 fn problems(cluster: &Cluster) -> Vec<String> {
@@ -130,7 +130,7 @@ async fn guests_cannot_fill_the_rebuild_reserve_and_a_lost_node_is_rebuilt_into_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_goes_on() {
+async fn guests_of_a_pool_wait_for_space_as_long_as_it_takes_and_everything_else_goes_on() {
     let mut cluster = Cluster::new(&["--device-size", "96MiB"]);
     cluster.start();
     cluster.create_volume("vm1", "1GiB");
@@ -174,8 +174,9 @@ async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_
         let mut killed = tool("qemu-io").args(["-f", "raw", &uri, "-c", "write 0 32M"]).spawn().expect("qemu-io");
         eventually("its write waits", || {
             let is_informed = |problem: &Value| problem["code"] == "VOLUME_WAITS" && problem["subject"] == "vm2";
-            let told = cluster.status()["problems"].as_array().is_some_and(|problems| problems.iter().any(is_informed));
-            if told { Ok(()) } else { Err("not told".into()) }
+            let reported =
+                cluster.status()["problems"].as_array().is_some_and(|problems| problems.iter().any(is_informed));
+            if reported { Ok(()) } else { Err("not told".into()) }
         });
         killed.kill().and_then(|()| killed.wait()).expect("it ends");
         let next =
@@ -187,7 +188,7 @@ async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_volume_at_its_quota_can_be_overwritten_trimmed_and_read_and_takes_no_more_room() {
+async fn a_volume_at_its_quota_can_be_overwritten_trimmed_and_read_and_takes_no_more_space() {
     let mut cluster = Cluster::started();
     let made = cluster.ok(&["volume", "create", "vm1", "--size", "1GiB", "--quota", "64MiB"]);
     assert_eq!(bytes(&made, "quota_bytes"), 64 * MIB);

@@ -134,14 +134,14 @@ fn a_disk_that_has_grown_is_used_whole() {
     });
 }
 
-/// The room that is left when a device refuses new data is for what must always work.
+/// The space that is left when a device refuses new data is for what must always work.
 #[test]
 fn the_reserve_is_for_what_was_taken_on() {
     run(|env| async move {
         let bench = Bench::new(&env, 64 << 20).await;
         let node = bench.open(&env).await;
         let at = member(&node).await.unwrap();
-        let append = |offset, room| node.append(at, segment(1), offset, bytes(1, 1 << 20), room);
+        let append = |offset, space| node.append(at, segment(1), offset, bytes(1, 1 << 20), space);
         let mut offset = 0;
         while let Ok(length) = append(offset, SpaceClass::Free).await {
             offset = length;
@@ -150,7 +150,7 @@ fn the_reserve_is_for_what_was_taken_on() {
         // Small things still find a place beside the reserve, until that is taken as well.
         let mut number = 2;
         let refused = loop {
-            match node.put_shard(PutShard { room: SpaceClass::Free, ..shard(number) }).await {
+            match node.put_shard(PutShard { space: SpaceClass::Free, ..shard(number) }).await {
                 Ok(()) => number += 1,
                 Err(refused) => break refused,
             }

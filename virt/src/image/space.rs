@@ -20,14 +20,14 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 
 /// The space that a copy may take in a pool; `None`: unknown.
 pub async fn spare_bytes(client: &Client, pool: &str) -> Option<u64> {
-    spare_in(&client.status().await.ok()?.pool(pool).ok()?.room)
+    spare_in(&client.status().await.ok()?.pool(pool).ok()?.space)
 }
 
-fn spare_in(room: &PoolUsage) -> Option<u64> {
+fn spare_in(pool: &PoolUsage) -> Option<u64> {
     // While a disk is silent, only the volumes can tell.
-    let counted = || Some(room.live_bytes?.saturating_sub(room.saved_bytes? + room.cold_bytes?) + room.snapshot_bytes?);
-    let free = room.free_bytes.or_else(|| Some(room.limit_bytes.or(room.usable_bytes)?.saturating_sub(counted()?)))?;
-    Some(free.saturating_sub(room.usable_bytes? / 100 * KEPT_FREE_PERCENT))
+    let counted = || Some(pool.live_bytes?.saturating_sub(pool.saved_bytes? + pool.cold_bytes?) + pool.snapshot_bytes?);
+    let free = pool.free_bytes.or_else(|| Some(pool.limit_bytes.or(pool.usable_bytes)?.saturating_sub(counted()?)))?;
+    Some(free.saturating_sub(pool.usable_bytes? / 100 * KEPT_FREE_PERCENT))
 }
 
 /// Forwards the pieces that have data, as long as they fit.
