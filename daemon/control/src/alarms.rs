@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use xsan_api::health::Alarm;
-use xsan_api::text::counted;
 use xsan_api::{ClusterStatus, HealthCode, ObjectKind, Problem};
 use xsan_cluster::events::News;
 use xsan_cluster::report::is_full;
@@ -38,10 +37,7 @@ impl Alarms {
             let (name, message) = (problem.subject.as_str(), &problem.message);
             match alarm {
                 Alarm::RedundancyLost if is_new("volumes", "") => {
-                    let volumes = BTreeSet::from_iter(raising(status, alarm).flat_map(|it| &it.objects.volumes));
-                    // Problems do not name the volumes in the trash.
-                    let text = format!("{} degraded: see `xsan health`", counted(volumes.len().max(1), "volume"));
-                    add("redundancy_lost", "volumes", text);
+                    add("redundancy_lost", "volumes", "volumes are degraded: see `xsan health`".into());
                 }
                 // The label changes when the loss is confirmed.
                 Alarm::DataLost if is_new(name, &problem.label()) => add("data_lost", name, message.clone()),
@@ -62,10 +58,6 @@ impl Alarms {
         }
         news
     }
-}
-
-fn raising(status: &ClusterStatus, alarm: Alarm) -> impl Iterator<Item = &Problem> {
-    status.problems.iter().filter(move |problem| problem.alarm == Some(alarm))
 }
 
 /// Whether the cause of an alarm is seen to have ended. Its problem also vanishes when nothing can be checked.
@@ -97,6 +89,6 @@ fn has_ended(status: &ClusterStatus, alarm: Alarm, subject: &str, device: &str) 
         {
             false
         }
-        _ => raising(status, alarm).all(|problem| problem.subject != subject),
+        _ => !any(&|it| it.alarm == Some(alarm) && it.subject == subject),
     }
 }
