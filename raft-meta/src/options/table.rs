@@ -1,6 +1,6 @@
 //! The table of all options. Commands, the admin API, `xsan option` and docs/reference/options.md follow from it.
 //!
-//! To add an option, append a row with an unused tag and the next feature version. The tag, scope, type and default of a
+//! To add an option, append a row with an unused tag and an unreleased feature version. The tag, scope, type and default of a
 //! released option never change, and it never gets new values: older hosts would misread them (docs/design/metadata.md#options).
 
 use super::Kind::{Bytes, Choice, Count, Flag, Percent, Pool, Rate, Seconds};

@@ -46,3 +46,16 @@ fn the_example_of_an_admin_command_quotes_the_code() {
         assert!(words(&source).contains(&words(code)), "CONTRIBUTING.md quotes what {path} does not have:{code}");
     }
 }
+
+#[test]
+fn the_example_of_a_setting_has_a_free_tag_and_the_newest_feature_version() {
+    let page = include_str!("../../../CONTRIBUTING.md");
+    let table = include_str!("../../../raft-meta/src/options/table.rs");
+    let row = page.lines().find_map(|line| line.trim().strip_prefix("PINNED = ")?.strip_suffix(';')).expect("the row");
+    let fields: Vec<&str> = row.split(", ").collect();
+    let shared = table.lines().find(|line| line.trim().starts_with("SHARED = ")).expect("the row of a flag");
+    assert_eq!(fields[2..5], shared.split(", ").collect::<Vec<_>>()[2..5]);
+    assert!(!table.contains(&format!(" = {}, ", fields[0])), "the example's tag is in use");
+    let newest = format!("FEATURE_VERSION: u16 = {};", fields[5]);
+    assert!(include_str!("../../../raft-meta/src/format.rs").contains(&newest), "{} is not the newest", fields[5]);
+}
