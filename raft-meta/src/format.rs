@@ -92,6 +92,8 @@ pub const OWNERSHIP_SINCE: u16 = 25;
 pub const ZONES_SINCE: u16 = 25;
 /// The feature version of the records and options behind the safe defaults of release 0.4.0.
 pub const DEFAULTS_SINCE: u16 = 26;
+/// The feature version of the recovery points of guests, and of the access that a guest's definition gives.
+pub const GUESTS_SINCE: u16 = 26;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;
