@@ -1,43 +1,23 @@
 //! The disks in a guest's definition (libvirt's domain XML).
 
-use crate::disk::{Socket, parse_virtio_socket};
-use crate::{Error, error};
-use roxmltree::{Document, Node};
-use std::path::{Path, PathBuf};
-use xsan_api::VOLUME_SOCKETS_FOLDER;
+pub use crate::layer::{Layer, Server};
+use crate::{Error, error, layer};
+use roxmltree::{Document, Node, NodeId};
 use xsan_types::ErrorKind::Invalid;
 
 /// A disk of a guest.
-#[derive(Debug)]
-pub(crate) struct Disk {
+#[derive(Clone, Debug)]
+pub struct Disk {
     /// The target device, such as `vda`.
     pub target: String,
-    /// The name of the volume or NBD export. That of a vhost-user socket that is named by ID is not in the definition.
-    pub export: Option<String>,
-    /// The unix socket of an NBD disk. For a volume's own socket, it is the shared one of the same node.
-    pub nbd_socket: Option<PathBuf>,
-    /// The server of an NBD disk over TCP.
-    pub nbd_host: Option<String>,
-    /// The socket of a vhost-user disk.
-    pub vhost_socket: Option<PathBuf>,
-    /// The volume that the disk was defined for, if `xsan virt` wrote its serial number or alias.
-    pub volume_id: Option<u64>,
+    /// Its source, and then the images below that. An empty drive has none.
+    pub layers: Vec<Layer>,
     /// It is a CD-ROM or a floppy disk.
     pub is_removable: bool,
     /// The `<disk>` element.
     pub xml: String,
-}
-
-impl Disk {
-    /// Whether it names that volume.
-    pub fn is_volume(&self, name: &str) -> bool {
-        self.export.as_deref() == Some(name)
-    }
-
-    /// Whether another definition of the same guest has this disk too.
-    pub fn is_in(&self, disks: &[Self]) -> bool {
-        disks.iter().any(|other| other.target == self.target && other.export == self.export)
-    }
+    /// That element in the result of [`parse`].
+    pub node: NodeId,
 }
 
 /// Parses a definition, or an element of one.
@@ -45,39 +25,32 @@ pub fn parse(xml: &str) -> Result<Document<'_>, Error> {
     Document::parse(xml).map_err(|cause| error(Invalid, format!("cannot parse the guest's definition: {cause}"), ""))
 }
 
-pub(crate) fn disks(xml: &str) -> Result<Vec<Disk>, Error> {
+/// The disks of a definition, or of the one in a `<domstatus>` file of libvirt.
+pub fn disks(xml: &str) -> Result<Vec<Disk>, Error> {
     let document = parse(xml)?;
+    let root = document.root_element();
+    let domain = if root.has_tag_name("domstatus") { child(root, "domain") } else { Some(root) };
     let disk = |disk: Node<'_, '_>| {
-        let nbd = child(disk, "source").filter(|source| source.attribute("protocol") == Some("nbd"));
-        let vhost = child(disk, "source").filter(|_| disk.attribute("type") == Some("vhostuser"));
-        let serial = child(disk, "serial").and_then(|serial| serial.text());
-        // libvirt allows no serial number for a vhost-user disk.
-        let alias = child(disk, "alias").and_then(|alias| alias.attribute("name")?.strip_prefix("ua-"));
-        let vhost_socket = vhost.and_then(|source| source.attribute("path")).map(PathBuf::from);
-        let vhost_name = match vhost_socket.as_deref().and_then(parse_virtio_socket) {
-            Some((_, Socket::Named(name))) => Some(name),
-            _ => None,
-        };
+        let target = child(disk, "target")?.attribute("dev")?;
         Some(Disk {
-            target: child(disk, "target")?.attribute("dev")?.to_owned(),
-            export: nbd.and_then(|source| source.attribute("name")).or(vhost_name).map(str::to_owned),
-            nbd_host: nbd.and_then(|source| child(source, "host")?.attribute("name")).map(str::to_owned),
-            nbd_socket: nbd.and_then(|source| child(source, "host")?.attribute("socket")).map(shared_socket),
-            vhost_socket,
+            target: target.to_owned(),
+            layers: layer::of_disk(disk, target),
             is_removable: matches!(disk.attribute("device"), Some("cdrom" | "floppy")),
-            volume_id: serial.or(alias).and_then(|serial| serial.strip_prefix("xsan-")?.parse().ok()),
             xml: xml[disk.range()].to_owned(),
+            node: disk.id(),
         })
     };
-    let devices = child(document.root_element(), "devices").into_iter().flat_map(|devices| devices.children());
-    Ok(devices.filter(|device| device.has_tag_name("disk")).filter_map(disk).collect())
+    Ok(domain.into_iter().flat_map(devices).filter(|device| device.has_tag_name("disk")).filter_map(disk).collect())
 }
 
-fn shared_socket(socket: &str) -> PathBuf {
-    let folder = Path::new(socket).parent().filter(|folder| folder.ends_with(VOLUME_SOCKETS_FOLDER));
-    // A node's directory may have the name of that folder.
-    let folder = folder.filter(|folder| !folder.join("admin.sock").exists());
-    folder.map_or_else(|| socket.into(), |folder| folder.with_file_name("nbd.sock"))
+/// The layers of all [`disks`].
+pub fn layers(xml: &str) -> Result<Vec<Layer>, Error> {
+    Ok(disks(xml)?.into_iter().flat_map(|disk| disk.layers).collect())
+}
+
+/// The devices of a `<domain>`.
+pub fn devices<'a, 'input>(domain: Node<'a, 'input>) -> impl Iterator<Item = Node<'a, 'input>> {
+    child(domain, "devices").into_iter().flat_map(|devices| devices.children()).filter(Node::is_element)
 }
 
 /// Why the guest's memory is unfit for a vhost-user disk.
@@ -168,19 +141,30 @@ mod tests {
     }
 
     #[test]
-    fn disks_of_other_protocols_and_outside_the_devices_are_not_volumes() {
-        let volume = r#"<disk type="network"><source protocol="nbd" name="vm1"><host socket='/a&amp;b/nbd.sock'/></source>
-            <target dev='vdb'/><serial>xsan-7</serial></disk>"#;
+    fn a_disk_has_all_its_layers_and_only_the_top_ones_are_writable() {
+        let source = |name: &str, more: &str| {
+            format!("<source protocol='nbd' name='{name}'><host socket='/a&amp;b/volumes/x.sock'/>{more}</source>")
+        };
+        let top = source("top", &format!("<dataStore>{}</dataStore>", source("data", "")));
+        let base = format!("<backingStore>{}<backingStore/></backingStore>", source("base#read-only", ""));
+        let disk =
+            format!("<disk>{top}<backingStore><source file='/f'/>{base}</backingStore><target dev='vdb'/></disk>");
         let xml = format!(
-            "<domain><metadata>{volume}</metadata><devices><!-- {volume} -->
-               <disk type='network'><source protocol='rbd' name='vm1'/><target dev='vda'/></disk>{volume}
-             </devices></domain>"
+            "<domstatus><domain><metadata>{disk}</metadata><devices><!-- {disk} -->{disk}
+               <disk device='cdrom'><source protocol='rbd' name='top'/><target dev='sda'/></disk>
+               <disk device='cdrom'><source index='3'/><target dev='sdb'/></disk>
+             </devices></domain></domstatus>"
         );
-        let [other, disk] = &disks(&xml).unwrap()[..] else { panic!("two disks") };
-        assert!(!other.is_volume("vm1") && disk.is_volume("vm1"));
-        assert_eq!((&*disk.target, disk.volume_id, &*disk.xml), ("vdb", Some(7), volume));
-        assert_eq!(disk.nbd_socket, Some("/a&b/nbd.sock".into()));
-        assert_eq!(shared_socket("/a&b/volumes/vm1.sock"), Path::new("/a&b/nbd.sock"));
+        let all = layers(&xml).unwrap();
+        let expected = [
+            ("vdb", Some("top"), false),
+            ("vdb[data]", Some("data"), false),
+            ("vdb[1]", None, true),
+            ("vdb[2]", Some("base"), true),
+            ("sda", None, true),
+        ];
+        assert_eq!(Vec::from_iter(all.iter().map(|it| (&*it.target, it.export.as_deref(), it.is_read_only))), expected);
+        assert_eq!((&all[0].server, &disks(&xml).unwrap()[0].xml), (&Server::Nbd("/a&b/nbd.sock".into()), &disk));
         assert!(disks("<domain>").is_err());
     }
 }

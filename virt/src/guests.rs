@@ -1,16 +1,14 @@
 //! The volumes of this host's guests: listing, attaching, detaching and resizing them.
 
-use crate::definition::{self, Disk, UnfitMemory};
-use crate::disk::{SectorSize, Socket};
+use crate::definition::{self, Disk, Layer, UnfitMemory};
+use crate::disk::SectorSize;
 use crate::libvirt::{Libvirt, Scope, connect};
 use crate::{Error, error};
 use crate::{disk, monitor};
-use serde::{Deserialize, Serialize};
-use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use serde::Serialize;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ChangeVolume, ClusterStatus, ReleaseClients, VolumeInfo, command};
+use xsan_api::{ChangeVolume, ClusterStatus, ReleaseClients, VolumeAccess, command};
 use xsan_env::process::Process;
 use xsan_env::{os, quote};
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound, Unavailable};
@@ -30,7 +28,7 @@ pub struct Attachment {
     pub domain: String,
     /// The volume's name in the guest's definition.
     pub volume: String,
-    /// The target device, such as `vda`.
+    /// The target device, such as `vda`, or `vda[1]` for its backing volume.
     pub target: String,
     /// The running guest has the disk.
     pub now: bool,
@@ -40,27 +38,12 @@ pub struct Attachment {
     pub state: String,
     /// No volume has that name: it was deleted or renamed.
     pub missing: bool,
-    /// The volume that has the name now is not the one that was attached.
-    pub replaced: bool,
     /// It is a virtio disk (vhost-user), not an NBD disk.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub virtio: bool,
     /// The guest's definition selects the volume by its ID, so the guest keeps it when it is renamed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub by_id: bool,
-}
-
-/// A disk in a guest's definition.
-#[derive(Debug)]
-pub struct GuestDisk {
-    /// The target device, such as `vda`.
-    pub target: String,
-    /// Its volume, if it is one of this cluster.
-    pub volume: Option<VolumeInfo>,
-    /// It is a virtio disk (vhost-user).
-    pub is_virtio: bool,
-    /// It is a CD-ROM or a floppy disk.
-    pub is_removable: bool,
 }
 
 /// The settings of a disk that [`attach`] adds.
@@ -97,25 +80,26 @@ pub(crate) async fn attachments(libvirt: &impl Libvirt, status: &ClusterStatus) 
     let mut found = Vec::new();
     for domain in libvirt.domains().await? {
         // The guest may have been removed meanwhile.
-        let Ok((current, persistent)) = disks(libvirt, &domain, Some(status)).await else { continue };
+        let Ok((current, persistent)) = disks(libvirt, &domain).await else { continue };
         let Ok(state) = libvirt.state(&domain).await else { continue };
-        for disk in current.iter().chain(persistent.iter().filter(|disk| !disk.is_in(&current))) {
-            let volume = status.volumes.iter().find(|volume| disk.is_volume(&volume.name));
-            // Guests may also have NBD disks of other servers.
-            let Some(name) = disk.export.clone().filter(|_| volume.is_some() || disk.volume_id.is_some()) else {
-                continue;
-            };
+        let [current, persistent] = [current, persistent].map(|disks| {
+            let layers = disks.into_iter().flat_map(|disk| disk.layers);
+            Vec::from_iter(layers.filter_map(|layer| Some((layer.name_in(status)?, layer))))
+        });
+        let has = |all: &[(String, Layer)], (name, layer): &(String, Layer)| {
+            all.iter().any(|(other_name, other)| other.target == layer.target && other_name == name)
+        };
+        for one @ (name, layer) in current.iter().chain(persistent.iter().filter(|one| !has(&current, one))) {
             found.push(Attachment {
                 domain: domain.clone(),
-                volume: name,
-                target: disk.target.clone(),
-                now: state.is_active() && disk.is_in(&current),
-                config: disk.is_in(&persistent),
+                volume: name.clone(),
+                target: layer.target.clone(),
+                now: state.is_active() && has(&current, one),
+                config: has(&persistent, one),
                 state: state.0.clone(),
-                missing: volume.is_none(),
-                replaced: volume.zip(disk.volume_id).is_some_and(|(volume, id)| volume.id != id),
-                virtio: disk.vhost_socket.is_some(),
-                by_id: matches!(virtio_socket(disk), Some((_, Socket::Numbered(_)))),
+                missing: layer.missing_in(status).is_some(),
+                virtio: layer.is_virtio(),
+                by_id: layer.by_id.is_some(),
             });
         }
     }
@@ -123,120 +107,37 @@ pub(crate) async fn attachments(libvirt: &impl Libvirt, status: &ClusterStatus) 
 }
 
 /// The guest's current disks, and those for its next start.
-async fn disks(
-    libvirt: &impl Libvirt,
-    domain: &str,
-    status: Option<&ClusterStatus>,
-) -> Result<(Vec<Disk>, Vec<Disk>), Error> {
-    let current = named_disks(&libvirt.definition(domain, false).await?, status)?;
-    Ok((current, named_disks(&libvirt.definition(domain, true).await?, status)?))
+async fn disks(libvirt: &impl Libvirt, domain: &str) -> Result<(Vec<Disk>, Vec<Disk>), Error> {
+    let current = definition::disks(&libvirt.definition(domain, false).await?)?;
+    Ok((current, definition::disks(&libvirt.definition(domain, true).await?)?))
 }
 
-/// The disks of a definition. A virtio disk that selects its volume by ID gets the volume's current name, or else its socket's.
-fn named_disks(xml: &str, status: Option<&ClusterStatus>) -> Result<Vec<Disk>, Error> {
-    let mut disks = definition::disks(xml)?;
-    for disk in &mut disks {
-        if let (Some((dir, Socket::Numbered(id))), Some(status)) = (virtio_socket(disk), status)
-            && is_own_socket(&dir.join("nbd.sock"), status)
-        {
-            let volume = status.volumes.iter().find(|volume| volume.id == id.0);
-            disk.export = Some(volume.map_or_else(|| id.to_string(), |volume| volume.name.clone()));
-            disk.volume_id = Some(id.0);
-        }
+/// The disk whose source is this volume. Without the daemon, only the name can tell.
+fn disk_of(disks: Vec<Disk>, volume: &str, status: Option<&ClusterStatus>) -> Option<Disk> {
+    let name = |top: &Layer| status.map_or_else(|| top.export.clone(), |status| top.name_in(status));
+    disks.into_iter().find(|disk| disk.layers.first().and_then(name).as_deref() == Some(volume))
+}
+
+/// A `<disk>` that reaches a volume by its best grant, or else at the shared socket, for which a guest's definition suffices.
+pub async fn element(client: &Client, status: &ClusterStatus, name: &str, is_virtio: bool) -> Result<String, Error> {
+    let (volume, open) = (status.volume(name)?, VolumeAccess::default());
+    if is_virtio {
+        return disk::virtio(status, volume, &open, "vda").await;
     }
-    Ok(disks)
+    let mut access = client.list_grants(name).await?;
+    access.grants.retain(|grant| !grant.read_only);
+    disk::nbd(status, volume, &access, "vda").or_else(|_| disk::nbd(status, volume, &open, "vda"))
 }
 
-fn virtio_socket(disk: &Disk) -> Option<(&Path, Socket<'_>)> {
-    disk::parse_virtio_socket(disk.vhost_socket.as_deref()?)
-}
-
-fn is_own_socket(socket: &Path, status: &ClusterStatus) -> bool {
-    disk::nbd_socket(status).is_ok_and(|own| disk::is_same_file(socket, &own))
-}
-
-/// All disks of a guest's definition, with their volumes. An export of another server does not count as the volume of its name.
-pub fn volumes_in(xml: &str, status: &ClusterStatus) -> Result<Vec<GuestDisk>, Error> {
-    let describe = |disk: Disk| GuestDisk {
-        volume: status.volumes.iter().find(|one| disk.is_volume(&one.name) && is_served(&disk, one, status)).cloned(),
-        is_virtio: disk.vhost_socket.is_some(),
-        is_removable: disk.is_removable,
-        target: disk.target,
-    };
-    Ok(named_disks(xml, Some(status))?.into_iter().map(describe).collect())
-}
-
-/// A disk of this cluster whose name selects no volume, or not the one that it was defined for.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct MisnamedDisk {
-    /// The target device.
-    pub target: String,
-    /// The volume's name in the definition.
-    pub name: String,
-    /// No volume has that name.
-    pub is_missing: bool,
-    /// The ID and the present name of the volume that it was defined for, if that is known and exists.
-    pub original: Option<(u64, String)>,
-}
-
-/// The disks of a definition whose volumes were renamed or deleted.
-pub fn misnamed_in(xml: &str, status: &ClusterStatus) -> Result<Vec<MisnamedDisk>, Error> {
-    let misnamed = |disk: Disk| {
-        // An export can be a snapshot, or have options.
-        let name = disk.export.as_deref()?.split(['@', '#']).next().filter(|name| !name.is_empty())?;
-        let is_missing = status.volumes.iter().all(|volume| volume.name != name);
-        let original = status.volumes.iter().find(|volume| disk.volume_id == Some(volume.id) && volume.name != name);
-        let is_misnamed = (is_missing || original.is_some()) && !disk.is_removable;
-        (is_misnamed && is_of_cluster(&disk, original.is_some(), status)).then(|| MisnamedDisk {
-            target: disk.target.clone(),
-            name: name.to_owned(),
-            is_missing,
-            original: original.map(|volume| (volume.id, volume.name.clone())),
-        })
-    };
-    Ok(named_disks(xml, Some(status))?.into_iter().filter_map(misnamed).collect())
-}
-
-/// As [`is_served`], for a disk whose name proves nothing. `has_known_id`: its serial number is that of a volume.
-fn is_of_cluster(disk: &Disk, has_known_id: bool, status: &ClusterStatus) -> bool {
-    if let Some(socket) = node_socket(disk) {
-        return is_own_socket(&socket, status);
+/// Restored disks keep the serial numbers and aliases of their former volumes, whose IDs a volume of this cluster may have.
+fn with_unique_serial<'a>(element: String, id: u64, target: &str, others: impl Iterator<Item = &'a Disk>) -> String {
+    let forms = |serial: &str| [format!(">{serial}</serial>"), format!("'ua-{serial}'")];
+    let ([serial, alias], [new_serial, new_alias]) =
+        (forms(&format!("xsan-{id}")), forms(&format!("xsan-{id}-{target}")));
+    match { others }.any(|other| other.xml.contains(&serial) || other.xml.contains(&alias)) {
+        true => element.replace(&serial, &new_serial).replace(&alias, &new_alias),
+        false => element,
     }
-    let Some(host) = &disk.nbd_host else { return false };
-    let Ok(host) = host.parse::<IpAddr>() else { return has_known_id };
-    let mut service_uris = status.volumes.iter().filter_map(|volume| Some(&volume.address.as_ref()?.uri));
-    // A node's address may have other NBD servers too.
-    service_uris.any(|uri| is_uri_at(uri, host)) || disk.volume_id.is_some() && is_node_at(host, status)
-}
-
-/// The NBD socket of the node that a disk connects to, unless it uses TCP.
-fn node_socket(disk: &Disk) -> Option<PathBuf> {
-    disk.nbd_socket.clone().or_else(|| Some(virtio_socket(disk)?.0.join("nbd.sock")))
-}
-
-fn is_at(address: &str, host: IpAddr) -> bool {
-    address.parse::<SocketAddr>().is_ok_and(|address| address.ip() == host)
-}
-
-fn is_uri_at(uri: &str, host: IpAddr) -> bool {
-    uri.strip_prefix("nbd://").and_then(|rest| rest.split('/').next()).is_some_and(|address| is_at(address, host))
-}
-
-fn is_node_at(host: IpAddr, status: &ClusterStatus) -> bool {
-    status.nbd.iter().any(|uri| is_uri_at(uri, host)) || status.nodes.iter().any(|node| is_at(&node.address, host))
-}
-
-/// Whether a disk connects to this cluster: at this host's sockets, at a node, or at the volume's service address.
-fn is_served(disk: &Disk, volume: &VolumeInfo, status: &ClusterStatus) -> bool {
-    if let Some(socket) = node_socket(disk) {
-        return is_own_socket(&socket, status);
-    }
-    let Some(host) = &disk.nbd_host else { return false };
-    // A host name is not resolved; the serial number then identifies the volume.
-    let Ok(host) = host.parse::<IpAddr>() else { return disk.volume_id == Some(volume.id) };
-    disk.volume_id == Some(volume.id)
-        || is_node_at(host, status)
-        || volume.address.as_ref().is_some_and(|address| is_uri_at(&address.uri, host))
 }
 
 /// Resolves an empty scope: the persistent definition, and the guest if it is running.
@@ -257,7 +158,7 @@ pub async fn attach(
     let status = client.status().await?;
     status.volume(name)?.check_complete()?;
     let (volume, libvirt) = (status.volume(name)?, &connect().await?);
-    let (current, persistent) = disks(libvirt, domain, Some(&status)).await?;
+    let (current, persistent) = disks(libvirt, domain).await?;
     let all = attachments(libvirt, &status).await?;
     if let Some(other) = all.iter().find(|other| other.volume == name && (!volume.shared || other.domain == domain)) {
         let kind = if other.virtio { "virtio disk" } else { "disk" };
@@ -283,6 +184,7 @@ pub async fn attach(
         let element = sector_size.apply(&disk::nbd(&status, volume, &access, &target)?);
         disk::on_io_thread(element, iothread)
     };
+    let xml = with_unique_serial(xml, volume.id, &target, current.iter().chain(&persistent));
     match libvirt.attach_device(domain, &xml, scope).await {
         // QEMU does not pass the daemon's reason on.
         Err(cause)
@@ -337,8 +239,8 @@ pub async fn detach(client: Option<&Client>, domain: &str, volume: &str, scope: 
         None => None,
     };
     let status = status.as_ref();
-    let find = |disks: Vec<Disk>| disks.into_iter().find(|disk| disk.is_volume(volume));
-    let (current, persistent) = disks(libvirt, domain, status).await?;
+    let find = |disks| disk_of(disks, volume, status);
+    let (current, persistent) = disks(libvirt, domain).await?;
     let is_active = libvirt.state(domain).await?.is_active();
     let scope = or_both(scope, is_active);
     let live = find(current).filter(|_| is_active && scope.live);
@@ -357,7 +259,7 @@ pub async fn detach(client: Option<&Client>, domain: &str, volume: &str, scope: 
         }
     }
     // Last, so that a guest that keeps the disk also has it after its next start. A transient guest has none left here.
-    if let Some(disk) = find(disks(libvirt, domain, status).await?.1).filter(|_| scope.config) {
+    if let Some(disk) = find(disks(libvirt, domain).await?.1).filter(|_| scope.config) {
         libvirt.detach_device(domain, &disk.xml, Scope { live: false, config: true }).await?;
     }
     Ok(())
@@ -389,7 +291,7 @@ fn not_attached(domain: &str, volume: &str, next_step: &str) -> Error {
 async fn wait_until_released(libvirt: &impl Libvirt, domain: &str, volume: &str, target: &str) -> Result<(), Error> {
     let env = os::OsRuntime::current();
     let until = env.now().after(GUEST_TIMEOUT);
-    while disks(libvirt, domain, None).await?.0.iter().any(|disk| disk.target == target) {
+    while disks(libvirt, domain).await?.0.iter().any(|disk| disk.target == target) {
         if env.now() > until {
             let text = format!("guest {domain} has not released volume {volume} yet; it may still do so");
             return Err(error(Unavailable, text, "unmount it in the guest and retry"));
@@ -402,15 +304,15 @@ async fn wait_until_released(libvirt: &impl Libvirt, domain: &str, volume: &str,
 /// Grows a guest's volume to `size` bytes, and notifies the guest if it is running.
 pub async fn resize(client: &Client, domain: &str, volume: &str, size: u64) -> Result<(), Error> {
     let (libvirt, env) = (&connect().await?, os::OsRuntime::current());
-    let (current, _) = disks(libvirt, domain, Some(&client.status().await?)).await?;
-    let Some(disk) = current.into_iter().find(|disk| disk.is_volume(volume)) else {
+    let (current, _) = disks(libvirt, domain).await?;
+    let Some(disk) = disk_of(current, volume, Some(&client.status().await?)) else {
         return Err(not_attached(domain, volume, "use `xsan volume resize` for a volume that is not attached"));
     };
 
     let request = ChangeVolume { size: Some(size), shrink: false, name: None };
     client.change_volume(volume, &request).await?;
     // The daemon notifies the guest of a virtio disk.
-    if disk.vhost_socket.is_some() {
+    if disk.layers.iter().any(Layer::is_virtio) {
         return Ok(());
     }
     if !libvirt.state(domain).await?.is_active() || libvirt.resize_disk(domain, &disk.target, size).await.is_ok() {

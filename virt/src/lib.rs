@@ -10,6 +10,7 @@ pub mod definition;
 pub mod disk;
 pub mod guests;
 pub mod image;
+mod layer;
 pub mod libvirt;
 pub mod migration;
 mod monitor;

@@ -78,8 +78,10 @@ struct Export {
 impl Export {
     fn of_guest(domain_xml: &str) -> Result<Vec<Self>, Error> {
         let of_disk = |disk: definition::Disk| {
-            let socket = node_directory(disk.nbd_socket.as_deref()?)?.join("admin.sock");
-            Some(Self { name: disk.export?, client: Client::new(os::OsRuntime::current(), socket) })
+            let top = disk.layers.into_iter().next()?;
+            let definition::Server::Nbd(socket) = &top.server else { return None };
+            let socket = node_directory(socket)?.join("admin.sock");
+            Some(Self { name: top.export?, client: Client::new(os::OsRuntime::current(), socket) })
         };
         Ok(definition::disks(domain_xml)?.into_iter().filter_map(of_disk).collect())
     }

@@ -1,14 +1,14 @@
 //! A guest as its hypervisor describes it: its volumes, its definition, and the files that its host has for it.
 
-use crate::{Error, Store, definition};
+use crate::definition::{self, Firmware};
+use crate::{Error, Store};
 use serde::{Deserialize, Serialize};
-use xsan_api::{ApiError, command};
+use xsan_api::ApiError;
 use xsan_backup::{Backup, BackupId, Consistency, GuestBackup, GuestDisk, GuestFile, Platform};
 use xsan_env::quote;
 use xsan_proxmox::guests::Config;
 use xsan_types::ErrorKind::{Invalid, Unavailable};
 use xsan_types::{ClusterId, VolumeId};
-use xsan_virt::guests::MisnamedDisk;
 
 /// The names of a guest's files (docs/format/backup.md#files-of-a-guest).
 pub(crate) const NVRAM: &str = "nvram";
@@ -22,9 +22,9 @@ pub struct Guest {
     pub name: String,
     /// libvirt's domain XML or Proxmox's configuration, including passwords.
     pub definition: String,
-    /// Its disks that are volumes of this cluster.
+    /// The layers of its disks that are volumes of this cluster.
     pub volumes: Vec<GuestVolume>,
-    /// The target devices of its other disks, except removable media.
+    /// The targets of the other layers, except removable media that it cannot write to.
     pub skipped: Vec<String>,
     /// Its disks whose volumes were renamed or deleted.
     pub misnamed: Vec<MisnamedDisk>,
@@ -49,7 +49,7 @@ pub struct Guest {
 /// A disk of a [`Guest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct GuestVolume {
-    /// The target device.
+    /// The target device, or that of a lower layer, such as `vda[1]`.
     pub target: String,
     /// The volume's name.
     pub name: String,
@@ -57,12 +57,62 @@ pub struct GuestVolume {
     pub id: VolumeId,
 }
 
+/// A disk that names a volume of this cluster which does not exist.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MisnamedDisk {
+    /// The target device.
+    pub target: String,
+    /// The volume's name in the definition.
+    pub name: String,
+    /// Release 0.3.0 also reports disks whose serial number is another volume's ID, as it is after every restore.
+    pub is_missing: bool,
+}
+
+impl MisnamedDisk {
+    pub(crate) fn new(target: &str, name: String) -> Self {
+        Self { target: target.to_owned(), name, is_missing: true }
+    }
+}
+
+/// What identifies a guest across renames, migrations and restores: libvirt's UUID, or Proxmox's `uid` or else its number and
+/// time of creation. Without these, it is the name.
+pub fn identity_of(platform: Platform, name: &str, definition: &str) -> String {
+    let identity = match platform {
+        Platform::Libvirt => Firmware::of(definition).ok().and_then(|firmware| firmware.uuid),
+        Platform::Proxmox => Config::parse(definition).identities(name).into_iter().next(),
+    };
+    identity.unwrap_or_else(|| name.to_owned())
+}
+
 impl Guest {
     pub(crate) fn new(platform: Platform, name: String, definition: String) -> Self {
         Self { name, definition, is_proxmox: platform == Platform::Proxmox, ..Self::default() }
     }
 
-    /// What no backup of it can contain.
+    /// What runs it.
+    pub fn platform(&self) -> Platform {
+        if self.is_proxmox { Platform::Proxmox } else { Platform::Libvirt }
+    }
+
+    /// See [`identity_of`].
+    pub fn identity(&self) -> String {
+        identity_of(self.platform(), &self.name, &self.definition)
+    }
+
+    /// Whether it has UEFI variables in a file of its host. Under Proxmox VE they are a volume.
+    pub fn has_firmware(&self) -> bool {
+        !self.is_proxmox && Firmware::of(&self.definition).is_ok_and(|firmware| firmware.nvram.is_in_files())
+    }
+
+    /// Its definition without passwords.
+    pub fn public_definition(&self) -> Result<String, Error> {
+        match self.platform() {
+            Platform::Libvirt => definition::without_passwords(&self.definition),
+            Platform::Proxmox => Ok(Config::parse(&self.definition).without_password()),
+        }
+    }
+
+    /// Everything that holds its state, but that no recovery point can contain.
     pub fn omissions(&self) -> Vec<String> {
         let disks = self.skipped.iter().map(|target| format!("disk {target} is not a volume of this cluster"));
         let omissions = Vec::from_iter(disks.chain(self.unsupported.iter().cloned()));
@@ -100,12 +150,9 @@ impl Guest {
         (!self.unread.is_empty()).then(|| ApiError::new(Invalid, text, "check that file on the guest's host"))
     }
 
-    /// What renaming or deleting a volume has done to a backup of `volumes`: a disk is missing, or has another one's data.
-    pub fn naming_fault(&self, volumes: &[VolumeId]) -> Option<ApiError> {
-        // A volume that was replaced on purpose has left the schedule.
-        let is_displaced =
-            |disk: &MisnamedDisk| disk.original.as_ref().is_some_and(|(id, _)| volumes.contains(&VolumeId(*id)));
-        let (fault, advice) = self.explain(self.misnamed.iter().find(|disk| disk.is_missing || is_displaced(disk))?);
+    /// Why a disk is missing from its backup, if the volume was renamed or deleted.
+    pub fn naming_fault(&self, _: &[VolumeId]) -> Option<ApiError> {
+        let (fault, advice) = self.explain(self.misnamed.iter().find(|disk| disk.is_missing)?);
         Some(ApiError::new(Invalid, fault, &advice))
     }
 
@@ -120,23 +167,26 @@ impl Guest {
         let mut guest = GuestBackup {
             id: BackupId(store.env.random_u128()),
             cluster,
-            made_at: backups.first().map_or(0, |backup| backup.made_at),
+            made_at: 0,
             consistency,
             name: self.name.clone(),
-            definition: match (store.repository.is_encrypted(), self.is_proxmox) {
-                (true, _) => self.definition.clone(),
-                (false, true) => Config::parse(&self.definition).without_password(),
-                (false, false) => definition::without_passwords(&self.definition)?,
+            definition: if store.repository.is_encrypted() {
+                self.definition.clone()
+            } else {
+                self.public_definition()?
             },
             disks: Vec::new(),
             skipped: self.skipped.clone(),
-            platform: if self.is_proxmox { Platform::Proxmox } else { Platform::Libvirt },
+            platform: self.platform(),
             has_files: !self.files.is_empty(),
         };
         for volume in &self.volumes {
             let target = volume.target.clone();
             match backups.iter().rfind(|backup| backup.volume == volume.id) {
-                Some(backup) => guest.disks.push(GuestDisk { target, volume: backup.name.clone(), backup: backup.id }),
+                Some(backup) => {
+                    guest.made_at = guest.made_at.max(backup.made_at);
+                    guest.disks.push(GuestDisk { target, volume: backup.name.clone(), backup: backup.id });
+                }
                 None => guest.skipped.push(target),
             }
         }
@@ -148,27 +198,16 @@ impl Guest {
     }
 
     /// The fault of a disk, and its remedy.
-    pub(crate) fn explain(
-        &self,
-        MisnamedDisk { target, name, is_missing, original }: &MisnamedDisk,
-    ) -> (String, String) {
+    pub(crate) fn explain(&self, MisnamedDisk { target, name, .. }: &MisnamedDisk) -> (String, String) {
         let (guest, edit) = (&self.name, if self.is_proxmox { "qm set" } else { "virsh edit" });
-        let (disk, edit) = (format!("disk {target} of guest {guest}"), format!("`{edit} {}`", quote::shell(guest)));
-        match original {
-            Some((_, renamed)) if *is_missing => (
-                format!("{disk} is not in the guest's backup: its volume {name} was renamed to {renamed}"),
-                format!("run `{}`, or correct the disk with {edit}", command!("volume rename {} {}", renamed, name)),
+        (
+            format!(
+                "disk {target} of guest {guest} is not in the guest's backup: its volume {name} was renamed or deleted"
             ),
-            Some((_, renamed)) => (
-                format!(
-                    "{disk} was defined for the volume that is now named {renamed}, and another one has its name {name}"
-                ),
-                format!("restore the names of the volumes, or correct the disk's source and serial number with {edit}"),
+            format!(
+                "see `xsan volume list` and `xsan volume trash`, or correct the disk with `{edit} {}`",
+                quote::shell(guest)
             ),
-            None => (
-                format!("{disk} is not in the guest's backup: its volume {name} was renamed or deleted"),
-                format!("see `xsan volume list` and `xsan volume trash`, or correct the disk with {edit}"),
-            ),
-        }
+        )
     }
 }

@@ -27,7 +27,7 @@ pub struct GuestOptions {
 impl Guest {
     /// Asks the hypervisor, and warns of what a backup cannot contain. It fails if the guest has no volume.
     pub async fn read(status: &ClusterStatus, domain: &str, observer: &Observer) -> Result<Self, Error> {
-        let guest = hypervisor::of_this_host().describe(status, domain, false).await?;
+        let guest = Self::describe(status, domain, false).await?;
         let name = &guest.name;
         if guest.volumes.is_empty() {
             let text = format!("guest {name} cannot be backed up: {}", guest.omissions().join(", "));
@@ -50,7 +50,13 @@ impl Guest {
 
     /// As [`Self::read`], without warnings, and also for a guest without volumes. `with_files`: with its [`Self::files`].
     pub async fn describe(status: &ClusterStatus, domain: &str, with_files: bool) -> Result<Self, Error> {
-        hypervisor::of_this_host().describe(status, domain, with_files).await
+        let mut described = hypervisor::of_this_host().describe(status, &[domain.to_owned()], with_files).await?;
+        described.pop().unwrap_or_else(|| Err(error(NotFound, format!("guest {domain} is not on this host"), "")))
+    }
+
+    /// [Describes](Self::describe) these guests, without their files, over one connection to the hypervisor.
+    pub async fn describe_all(status: &ClusterStatus, names: &[String]) -> Result<Vec<Result<Self, Error>>, Error> {
+        hypervisor::of_this_host().describe(status, names, false).await
     }
 }
 
@@ -87,8 +93,7 @@ pub async fn back_up_guest(
     let backups = run.finish(&snapshot, options.whole).await?;
     let stored = guest.store(&run.store, run.cluster, &backups, consistency).await?;
     // The rest is worth keeping, but the caller must not take it for the entire guest.
-    let volumes = Vec::from_iter(guest.volumes.iter().map(|volume| volume.id));
-    if let Some(mut fault) = guest.naming_fault(&volumes).or_else(|| guest.file_fault()) {
+    if let Some(mut fault) = guest.naming_fault(&[]).or_else(|| guest.file_fault()) {
         fault.message = format!("backup {} was stored, but {}", short_id(stored.id), fault.message);
         return Err(fault.into());
     }
@@ -114,7 +119,7 @@ pub async fn snapshot_guest<T>(
         if has_started {
             observer.notice(&format!("warning: guest {domain} has started meanwhile; this backup is crash-consistent"));
         }
-        let is_clean = !has_started && state != State::Interrupted;
+        let is_clean = !has_started && !matches!(state, State::Interrupted | State::Saved);
         return Ok((created, if is_clean { Consistency::ShutOff } else { Consistency::Crash }));
     }
     let not_frozen = |reason: &str| {

@@ -1,129 +1,181 @@
-//! Turns the backup of a guest into a guest of this host (docs/design/guest-backups.md#restoring). The caller restores the volumes
+//! Turns a stored guest into a guest of this host (docs/design/guest-backups.md#restoring). The caller provides the volumes
 //! between [`GuestRestore::plan`] and [`GuestRestore::define`].
 
-use crate::definition::{self, Firmware, Location, adapt_definition};
+use crate::definition::{self, Firmware, Location};
 use crate::guest::{FIREWALL, NVRAM, TPM_PREFIX};
-use crate::os::{LibvirtFiles, NewFile};
-use crate::{Error, Observer, Store, error, hypervisor, short_id};
+use crate::hypervisor::{self, State};
+use crate::os::{LibvirtFiles, NewFiles, already_exists};
+use crate::{Error, Guest, Observer, Store, error, identity_of, list_guests, short_id};
 use xsan_api::client::Client;
 use xsan_api::{ClusterStatus, Name};
 use xsan_backup::{GuestBackup, GuestFile, Platform};
+use xsan_env::os::OsRuntime;
 use xsan_env::quote;
-use xsan_proxmox::guests::{Config, NewGuest, number, uuid};
+use xsan_proxmox::guests::{Config, NewGuest, Placement, number, uuid};
 use xsan_types::ErrorKind::{Corrupt, Exists, Invalid, NotFound};
+use xsan_virt::definition::{Layer, layers};
 use xsan_virt::libvirt::{self, Libvirt};
 
-/// How a guest is restored.
+/// A guest in a backup, a snapshot or a replica.
+#[derive(Clone, Debug, Default)]
+pub struct StoredGuest {
+    /// What runs it.
+    pub platform: Platform,
+    /// Its name or number at that time.
+    pub name: String,
+    /// libvirt's domain XML, or Proxmox's configuration.
+    pub definition: String,
+    /// Its UEFI variables, TPM state and firewall rules.
+    pub files: Vec<GuestFile>,
+    /// The target and the volume of each stored layer of its disks.
+    pub disks: Vec<(String, String)>,
+    /// The targets of the other layers.
+    pub skipped: Vec<String>,
+}
+
+impl StoredGuest {
+    /// Reads a backup. With `skip_damaged`, it continues without the guest's files if they are damaged.
+    pub async fn read(
+        store: &Store,
+        backup: &GuestBackup,
+        skip_damaged: bool,
+        observer: &Observer,
+    ) -> Result<Self, Error> {
+        let files = store.repository.guest_files(backup).await.map_err(|cause| store.error(&cause))?;
+        if let Err(fault) = &files {
+            let id = short_id(backup.id);
+            let text = format!("the UEFI variables, TPM state or firewall rules of backup {id} are damaged: {fault}");
+            if !skip_damaged {
+                return Err(error(Corrupt, text, "choose another backup, or pass --skip-damaged"));
+            }
+            observer.notice(&format!("warning: {text}"));
+        }
+        let GuestBackup { platform, name, definition, disks, skipped, .. } = backup.clone();
+        let disks = disks.into_iter().map(|disk| (disk.target, disk.volume)).collect();
+        Ok(Self { platform, name, definition, files: files.unwrap_or_default(), disks, skipped })
+    }
+
+    fn has(&self, layer: &Layer) -> bool {
+        self.disks.iter().any(|(target, _)| *target == layer.target)
+    }
+}
+
+/// How a guest is restored. By default it is defined again under its name, on new volumes.
 #[derive(Clone, Debug, Default)]
 pub struct GuestRestoreOptions {
     /// The name or number of a copy.
     pub name: Option<String>,
-    /// Is appended to the names of the volumes of a libvirt guest.
+    /// Is appended to the names of the new volumes of a libvirt guest.
     pub suffix: Option<String>,
     /// The storage for all disks of a Proxmox guest.
     pub storage: Option<String>,
-    /// The caller only writes the definition to a file, so this host needs no hypervisor.
+    /// The caller only needs the definition, so this host needs no libvirt.
     pub is_definition_only: bool,
-    /// Continue without the guest's files if they are damaged.
-    pub skip_damaged: bool,
+    /// The volumes exist under the names in [`StoredGuest::disks`].
+    pub volumes_exist: bool,
+    /// Replace the definition and the files of the guest that has this identity on this host. It keeps its name, and must be shut
+    /// off without saved memory. The caller keeps it from starting until [`GuestRestore::define`] has succeeded.
+    pub in_place: bool,
 }
 
-/// A restore whose names are known to be free. Dropping it releases the number of a Proxmox guest.
+/// A restore that has passed its checks. Dropping it releases the number of a Proxmox guest.
 pub struct GuestRestore {
-    /// The name or number of the new guest.
+    /// The name or number of the guest.
     pub name: String,
-    /// The new volume of each disk of the backup, in the same order.
+    /// The volume of each of [`StoredGuest::disks`], in the same order.
     pub volumes: Vec<String>,
+    /// It is another guest than the stored one.
+    pub is_copy: bool,
     /// What the user must know afterwards.
     pub warnings: Vec<String>,
     host: OnHost,
 }
 
 enum OnHost {
-    Libvirt { definition: String, targets: Vec<String>, files: Vec<NewFile> },
-    Proxmox { guest: Box<NewGuest>, is_copy: bool, firewall: Option<Vec<u8>> },
+    /// `moved` has the target and the volume of each layer that gets a new location.
+    Libvirt {
+        definition: String,
+        moved: Vec<(String, String)>,
+        files: NewFiles,
+    },
+    Proxmox {
+        guest: Box<NewGuest>,
+        firewall: Option<String>,
+    },
 }
 
 impl GuestRestore {
-    /// Makes every check that needs no restored volume.
+    /// Makes every check that needs no restored volume. After an interruption at any later point, it succeeds again, unless a
+    /// new guest was defined.
     pub async fn plan(
-        store: &Store,
         status: &ClusterStatus,
-        backup: &GuestBackup,
+        stored: &StoredGuest,
         options: &GuestRestoreOptions,
     ) -> Result<Self, Error> {
-        let files = match store.repository.guest_files(backup).await.map_err(|cause| store.error(&cause))? {
-            Err(fault) if !options.skip_damaged && !options.is_definition_only => {
-                let (id, advice) = (short_id(backup.id), "choose another backup, or pass --skip-damaged");
-                let text =
-                    format!("the UEFI variables, TPM state or firewall rules of backup {id} are damaged: {fault}");
-                return Err(error(Corrupt, text, advice));
-            }
-            files => files,
-        };
-        let damage = files.as_ref().err().map(|fault| format!("the guest's files were not restored: {fault}"));
-        let (name, files) = (options.name.as_deref().unwrap_or(&backup.name), files.unwrap_or_default());
-        let mut this = match backup.platform {
-            Platform::Libvirt => Self::of_libvirt(store, status, backup, name, files, options).await?,
-            Platform::Proxmox => Self::of_proxmox(store, status, backup, name, files, options).await?,
-        };
-        this.warnings.extend(damage);
-        Ok(this)
+        let present = if options.in_place { Some(stopped_guest(status, stored).await?) } else { None };
+        if options.volumes_exist {
+            stored.disks.iter().try_for_each(|(_, volume)| status.volume(volume).map(drop))?;
+        }
+        let name = present.as_ref().map(|guest| &guest.name).or(options.name.as_ref()).unwrap_or(&stored.name);
+        match stored.platform {
+            Platform::Libvirt => Self::of_libvirt(status, stored, name, present.as_ref(), options).await,
+            Platform::Proxmox => Self::of_proxmox(status, stored, name, present.as_ref(), options).await,
+        }
     }
 
     async fn of_libvirt(
-        store: &Store,
         status: &ClusterStatus,
-        backup: &GuestBackup,
+        stored: &StoredGuest,
         name: &str,
-        files: Vec<GuestFile>,
+        present: Option<&Guest>,
         options: &GuestRestoreOptions,
     ) -> Result<Self, Error> {
         if options.storage.is_some() {
             return Err(error(Invalid, "--storage applies only to a guest of Proxmox VE", "use --pool"));
         }
-        let (is_copy, host) = (name != backup.name, LibvirtFiles::of_this_host());
-        let targets = Vec::from_iter(backup.disks.iter().map(|disk| disk.target.as_str()));
-        let mut definition = match is_copy {
-            true => definition::copied(&backup.definition, name, &uuid(store.env.random_u128()), &targets)?,
-            false => backup.definition.clone(),
-        };
-        let firmware = Firmware::of(&definition)?;
-        if firmware.name != name {
-            return Err(error(Corrupt, format!("the stored definition is not that of guest {name}"), ""));
-        }
-        let has = |is_it: fn(&str) -> bool| !options.is_definition_only && files.iter().any(|file| is_it(&file.name));
+        let is_copy = present.is_none() && name != stored.name;
+        let (mut definition, mut warnings) = with_own_disks(status, stored, Some(name), is_copy, present)?;
+        let files = if options.is_definition_only { &[][..] } else { &stored.files };
+        let has = |is_it: fn(&str) -> bool| files.iter().any(|file| is_it(&file.name));
         let (has_nvram, has_tpm) = (has(|name| name == NVRAM), has(|name| name.starts_with(TPM_PREFIX)));
-        if is_copy || has_nvram || has_tpm {
-            definition = definition::with_own_files(&definition, &host.nvram(&firmware)?)?;
+        let host = LibvirtFiles::of_this_host();
+        let own = present.map(|guest| Firmware::of(&guest.definition).map(|it| host.paths(&it))).transpose()?;
+        let firmware = Firmware::of(&definition)?;
+        // A stored path is trusted only if the present guest has it too.
+        let named = host.paths(&firmware);
+        if is_copy || has_nvram && own.as_ref().is_none_or(|own| own.nvram != named.nvram) {
+            definition = definition::with_nvram(&definition, &host.nvram(&firmware)?)?;
         }
-        let mut warnings = Vec::from_iter(backup.skipped.iter().map(|target| match is_copy {
-            true => format!("disk {target} is not in the backup, so the copy does not have it"),
-            false => {
-                format!("disk {target} is not in the backup; restore it separately, or remove it from the definition")
-            }
-        }));
+        if is_copy || has_tpm && own.as_ref().is_none_or(|own| own.tpm != named.tpm) {
+            definition = definition::with_default_tpm(&definition)?;
+        }
+        let firmware = Firmware::of(&definition)?;
         let why =
-            if options.is_definition_only && backup.has_files { "--xml does not restore" } else { "the backup lacks" };
+            if files.len() < stored.files.len() { "a definition does not have" } else { "the recovery point lacks" };
         let lacking = [(&firmware.nvram, has_nvram, "UEFI variables"), (&firmware.tpm, has_tpm, "TPM state")];
         let lacking = lacking.iter().filter(|(location, is_restored, _)| **location != Location::None && !is_restored);
         warnings.extend(lacking.map(|(.., part)| format!("{why} the guest's {part}")));
-        let secret = firmware.tpm_secret.iter().filter(|_| has_tpm);
-        warnings
-            .extend(secret.map(|secret| format!("the TPM state is encrypted, and needs the libvirt secret {secret}")));
         if definition.contains(definition::NO_PASSWORD) {
             let advice = "set `passwd` and remove `passwdValidTo` with `virsh edit`";
-            warnings.push(format!("the console is locked, because a plain repository stores no passwords; {advice}"));
+            warnings.push(format!("the console is locked, because its password was not stored; {advice}"));
         }
-        let mut placed = Vec::new();
-        if !options.is_definition_only {
+        if present.is_none() && !options.is_definition_only {
             check_undefined(&firmware).await?;
-            placed = host.place(&firmware, files)?;
+        }
+        let files = host.place(&firmware, files, own.as_ref())?;
+        if let Some(path) = &files.adopted {
+            let uses = |guest: &Guest| {
+                Firmware::of(&guest.definition).is_ok_and(|it| host.paths(&it).nvram.as_ref() == Some(path))
+            };
+            if all_guests(status).await?.iter().any(uses) {
+                return Err(already_exists(path));
+            }
         }
         let volume = |old: &str| {
             let volume = match &options.suffix {
+                _ if options.volumes_exist => return Ok(old.to_owned()),
                 Some(suffix) => format!("{old}{suffix}"),
-                None if is_copy => volume_of_copy(old, &backup.name, name),
+                None if is_copy => volume_of_copy(old, &stored.name, name),
                 None => old.to_owned(),
             };
             if let Err(why) = volume.parse::<Name>() {
@@ -135,43 +187,68 @@ impl GuestRestore {
             }
             Ok(volume)
         };
-        let volumes: Vec<String> = backup.disks.iter().map(|disk| volume(&disk.volume)).collect::<Result<_, _>>()?;
-        let host =
-            OnHost::Libvirt { definition, targets: targets.into_iter().map(str::to_owned).collect(), files: placed };
-        Ok(Self { name: name.to_owned(), volumes, warnings, host })
+        let volumes: Vec<String> = stored.disks.iter().map(|(_, old)| volume(old)).collect::<Result<_, _>>()?;
+        let mut moved = Vec::from_iter(stored.disks.iter().map(|(target, _)| target.clone()).zip(volumes.clone()));
+        if present.is_some() {
+            let layers = layers(&definition)?;
+            moved.retain(|(target, volume)| {
+                !layers.iter().any(|it| it.target == *target && it.name_in(status).as_ref() == Some(volume))
+            });
+        }
+        Ok(Self {
+            name: name.to_owned(),
+            volumes,
+            is_copy,
+            warnings,
+            host: OnHost::Libvirt { definition, moved, files },
+        })
     }
 
     async fn of_proxmox(
-        store: &Store,
         status: &ClusterStatus,
-        backup: &GuestBackup,
+        stored: &StoredGuest,
         name: &str,
-        files: Vec<GuestFile>,
+        present: Option<&Guest>,
         options: &GuestRestoreOptions,
     ) -> Result<Self, Error> {
-        if options.is_definition_only || options.suffix.is_some() {
+        let &GuestRestoreOptions { volumes_exist, is_definition_only, .. } = options;
+        if is_definition_only && !volumes_exist || options.suffix.is_some() {
             return Err(error(Invalid, "--xml and --suffix do not apply to a guest of Proxmox VE", "omit them"));
         }
         let host = hypervisor::proxmox_host().ok_or_else(|| {
-            let advice = format!("run the command there, or restore its disks with `{}`", store.commands.restore("ID"));
-            error(Invalid, format!("guest {} needs a host with Proxmox VE", backup.name), &advice)
+            let advice = "run the command there, or restore its disks as volumes";
+            error(Invalid, format!("guest {} needs a host with Proxmox VE", stored.name), advice)
         })?;
-        let (number, config) = (number(name)?, Config::parse(&backup.definition));
-        let drives = Vec::from_iter(backup.disks.iter().map(|disk| disk.target.as_str()));
-        let omitted = config.drives().filter(|drive| !drives.contains(&drive.key));
-        let mut warnings = Vec::from_iter(omitted.map(|drive| {
-            format!("disk {} is not in the backup, and is only a comment in the configuration", drive.key)
+        let (number, config) = (number(name)?, Config::parse(&stored.definition));
+        let present = present.map(|guest| Config::parse(&guest.definition));
+        let is_copy = present.is_none() && number.to_string() != stored.name;
+        let placement = Placement {
+            number,
+            storage: options.storage.as_deref(),
+            volumes_exist,
+            is_copy,
+            present: present.as_ref(),
+        };
+        let storages = host.storages(&xsan_virt::disk::node_dir(status)?).await?;
+        let mut guest = Box::new(NewGuest::plan(&host, (status, &storages), (&config, &stored.disks), &placement)?);
+        let firewall = stored.files.iter().find(|file| file.name == FIREWALL);
+        let firewall = firewall.map(|file| String::from_utf8_lossy(&file.content).into_owned());
+        if present.is_none() && !is_definition_only {
+            guest.reserve(firewall.clone()).await?;
+        }
+        let mut warnings = Vec::from_iter(guest.removed.iter().map(|key| {
+            let why = if config.drives().any(|it| it.key == key) {
+                "is not in the recovery point"
+            } else {
+                "belongs to the original"
+            };
+            format!("{key} {why}, and is only a comment in the configuration")
         }));
-        if config.get("template") == Some("1") {
+        if present.is_none() && config.get("template") == Some("1") {
             warnings.push(format!("the guest was a template; to make it one again, run `qm template {number}`"));
         }
-        let storages = host.storages(&xsan_virt::disk::node_dir(status)?).await?;
-        let guest =
-            NewGuest::reserve(&host, number, config, &drives, (&storages, options.storage.as_deref()), status).await?;
-        let volumes = drives.iter().filter_map(|drive| guest.volume(drive)).collect();
-        let firewall = files.into_iter().find(|file| file.name == FIREWALL).map(|file| file.content);
-        let host = OnHost::Proxmox { guest: Box::new(guest), is_copy: number.to_string() != backup.name, firewall };
-        Ok(Self { name: number.to_string(), volumes, warnings, host })
+        let volumes = stored.disks.iter().filter_map(|(drive, _)| guest.volume(drive)).collect();
+        Ok(Self { name: number.to_string(), volumes, is_copy, warnings, host: OnHost::Proxmox { guest, firewall } })
     }
 
     /// The pool that Proxmox's storage uses for new volumes.
@@ -182,14 +259,13 @@ impl GuestRestore {
         }
     }
 
-    /// The definition that uses the restored volumes.
-    pub async fn definition(&self, client: &Client, observer: &Observer) -> Result<String, Error> {
+    /// The definition that uses the volumes, which must exist by now.
+    pub async fn definition(&self, client: &Client) -> Result<String, Error> {
         match &self.host {
-            OnHost::Libvirt { definition, targets, .. } => {
-                let disks = Vec::from_iter(targets.iter().map(String::as_str).zip(self.volumes.iter().cloned()));
-                adapt_definition(client, definition, &disks, observer).await
+            OnHost::Libvirt { definition, moved, .. } => {
+                relocate(client, &client.status().await?, definition, moved).await
             }
-            OnHost::Proxmox { guest, is_copy, .. } => Ok(guest.configuration(*is_copy)),
+            OnHost::Proxmox { guest, .. } => Ok(guest.configuration.clone()),
         }
     }
 
@@ -197,10 +273,10 @@ impl GuestRestore {
     pub async fn define(&mut self, client: &Client, definition: &str) -> Result<(), Error> {
         match &mut self.host {
             OnHost::Libvirt { files, .. } => {
-                files.iter().try_for_each(NewFile::write)?;
+                files.write()?;
                 libvirt::define(definition).await
             }
-            OnHost::Proxmox { guest, firewall, .. } => Ok(guest.define(client, definition, firewall.take()).await?),
+            OnHost::Proxmox { guest, firewall } => Ok(guest.define(client, definition, firewall.clone()).await?),
         }
     }
 
@@ -217,6 +293,109 @@ impl GuestRestore {
     pub fn start_command(&self) -> String {
         let program = if matches!(self.host, OnHost::Libvirt { .. }) { "virsh" } else { "qm" };
         format!("{program} start {}", quote::shell(&self.name))
+    }
+}
+
+/// The definition of a libvirt guest whose volumes are now in this cluster. `volumes` has pairs of a target and a volume's name.
+pub async fn adapt_definition(
+    client: &Client,
+    definition: &str,
+    volumes: &[(&str, String)],
+    observer: &Observer,
+) -> Result<String, Error> {
+    let disks = volumes.iter().map(|(target, volume)| ((*target).to_owned(), volume.clone())).collect();
+    let (status, stored) =
+        (client.status().await?, StoredGuest { definition: definition.to_owned(), disks, ..Default::default() });
+    let (definition, warnings) = with_own_disks(&status, &stored, None, false, None)?;
+    warnings.iter().for_each(|warning| observer.notice(&format!("warning: {warning}")));
+    relocate(client, &status, &definition, &stored.disks).await
+}
+
+/// The definition without what the guest must not have, and warnings about all that the recovery point does not provide.
+fn with_own_disks(
+    status: &ClusterStatus,
+    stored: &StoredGuest,
+    name: Option<&str>,
+    is_copy: bool,
+    present: Option<&Guest>,
+) -> Result<(String, Vec<String>), Error> {
+    // A definition grants access to the volumes that it names, so it may only keep the access that the guest has.
+    let kept = present.map(|guest| layers(&guest.definition)).transpose()?.unwrap_or_default();
+    let is_kept = |layer: &Layer| {
+        kept.iter().any(|it| it.name_in(status) == layer.name_in(status) && (layer.is_read_only || !it.is_read_only))
+    };
+    let is_forbidden = |layer: &Layer| {
+        !stored.has(layer) && (layer.name_in(status).is_some() && !is_kept(layer) || is_copy && !layer.is_read_only)
+    };
+    let (mut definition, removed) = definition::restored(&stored.definition, name, is_forbidden)?;
+    let lacks = |target: &String, consequence| format!("disk {target} is not in the recovery point{consequence}");
+    let mut warnings = Vec::from_iter(removed.iter().map(|target| lacks(target, ", so the guest does not have it")));
+    let layers = layers(&definition)?;
+    let has = |target: &String| layers.iter().any(|layer| layer.target == *target);
+    let foreign = stored.skipped.iter().filter(|target| has(target));
+    warnings.extend(foreign.map(|target| lacks(target, "; restore it separately, or remove it from the definition")));
+    let unused = stored.disks.iter().filter(|(target, _)| !has(target));
+    warnings.extend(
+        unused.map(|(target, volume)| format!("the definition does not use volume {volume}, which was {target}")),
+    );
+    if is_copy {
+        let lost;
+        (definition, lost) = definition::copied(&definition, &uuid(OsRuntime::current().random_u128()))?;
+        warnings.extend(
+            lost.iter().map(|device| format!("{device} belongs to the original, so the copy does not have it")),
+        );
+    }
+    warnings.extend(definition::omissions(&definition)?);
+    Ok((definition, warnings))
+}
+
+async fn relocate(
+    client: &Client,
+    status: &ClusterStatus,
+    xml: &str,
+    moved: &[(String, String)],
+) -> Result<String, Error> {
+    let mut elements = Vec::new();
+    for layer in layers(xml)? {
+        if let Some((target, volume)) = moved.iter().find(|(target, _)| *target == layer.target) {
+            elements
+                .push((target.clone(), xsan_virt::guests::element(client, status, volume, layer.is_virtio()).await?));
+        }
+    }
+    definition::relocated(xml, &elements)
+}
+
+/// The guests of this host that can be read.
+async fn all_guests(status: &ClusterStatus) -> Result<Vec<Guest>, Error> {
+    Ok(Guest::describe_all(status, &list_guests().await?.unwrap_or_default()).await?.into_iter().flatten().collect())
+}
+
+/// The guest of this host that has the stored one's identity, if it can be replaced.
+async fn stopped_guest(status: &ClusterStatus, stored: &StoredGuest) -> Result<Guest, Error> {
+    let identity = identity_of(stored.platform, &stored.name, &stored.definition);
+    let is_it = |guest: &Guest| match guest.platform() {
+        platform if platform != stored.platform => false,
+        Platform::Libvirt => guest.identity() == identity,
+        Platform::Proxmox => Config::parse(&guest.definition).identities(&guest.name).contains(&identity),
+    };
+    let found = match Guest::describe(status, &stored.name, false).await {
+        Ok(guest) if is_it(&guest) => Some(guest),
+        Err(Error::Refused(cause)) if cause.error_kind() != NotFound => return Err(cause.into()),
+        // It may have been renamed.
+        _ => all_guests(status).await?.into_iter().find(is_it),
+    };
+    let text = format!("guest {} ({identity}) is not defined on this host", stored.name);
+    let guest =
+        found.ok_or_else(|| error(NotFound, text, "run the command on its host, or restore it as a new guest"))?;
+    guest.check_unlocked()?;
+    let name = &guest.name;
+    match hypervisor::of_this_host().state(name).await? {
+        State::Running | State::Paused => Err(error(Invalid, format!("guest {name} is running"), "shut it down first")),
+        State::Saved => {
+            let text = format!("guest {name} may have saved memory, which would not match its disks");
+            Err(error(Invalid, text, "start it and shut it down, or discard that memory"))
+        }
+        State::ShutOff | State::Interrupted | State::Migrated => Ok(guest),
     }
 }
 

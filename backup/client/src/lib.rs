@@ -29,10 +29,9 @@ mod verify;
 
 pub use commands::Commands;
 pub use create::{CreateOptions, create};
-pub use definition::adapt_definition;
-pub use guest::{Guest, GuestVolume};
+pub use guest::{Guest, GuestVolume, MisnamedDisk, identity_of};
 pub use guest_backup::{GuestOptions, back_up_guest, list_guests, snapshot_guest};
-pub use guest_restore::{GuestRestore, GuestRestoreOptions};
+pub use guest_restore::{GuestRestore, GuestRestoreOptions, StoredGuest, adapt_definition};
 pub use locks::{lock_mode, lock_policy};
 pub use observer::Observer;
 pub use prune::{Candidate, Prune, PruneOptions, Retain, retained};

@@ -204,6 +204,7 @@ async fn a_guest_is_restored_and_defined_with_its_uefi_variables_and_tpm_state()
     let manual = site.run("virt backup web --to nas");
     assert!(manual.stderr.contains("in plain text") && manual.json()["has_host_files"] == true, "{manual:?}");
     site.remove("web.xml");
+    site.write(&tpm(UUID), "later keys");
     assert!(site.run("virt restore web --from nas --suffix=-2").stderr.contains("tpm2 already exists"));
     std::fs::remove_dir_all(site.root.join("var/lib/libvirt/swtpm").join(UUID)).expect("a folder");
     site.ok("virt restore web --from nas --suffix=-2");

@@ -29,7 +29,7 @@ esac
 
 /// Disks that are not volumes, one on each line.
 const OTHER_DISKS: &str = "<disk type='file'><source file='/srv/system.img'/><target dev='vda'/></disk>
-<disk type='network'><source protocol='nbd' name='other'><host socket='/nowhere/nbd.sock'/></source><target dev='sda'/></disk>
+<disk type='network'><source protocol='nbd' name='data1'><host socket='/nowhere/nbd.sock'/></source><target dev='sda'/></disk>
 ";
 
 fn with_virsh(cluster: &Cluster) -> PathBuf {
@@ -72,7 +72,7 @@ fn a_guest_gets_a_volume_as_a_disk_and_gives_it_back() {
     let attached = ask(&["attach", "web1", "data1"]).json();
     let xml = attached["xml"].as_str().expect("what libvirt was given");
     assert!(xml.contains("<reconnect delay='300'/>") && xml.contains("nbd.sock'"), "{xml}");
-    let disk = json!([{ "domain": "web1", "volume": "data1", "target": "vdb", "now": false, "config": true, "state": "shut off", "missing": false, "replaced": false }]);
+    let disk = json!([{ "domain": "web1", "volume": "data1", "target": "vdb", "now": false, "config": true, "state": "shut off", "missing": false }]);
     assert_eq!(ask(&["list"]).json(), disk);
 
     let code = |arguments: &[&str]| ask(arguments).code;
@@ -86,7 +86,7 @@ fn a_guest_gets_a_volume_as_a_disk_and_gives_it_back() {
     let listed = ask(&["list"]).json();
     assert!(listed[0]["volume"] == "data1" && listed[0]["missing"] == true && listed[1].is_null(), "{listed}");
     cluster.create_volume("data1", "64MiB");
-    assert_eq!(ask(&["list"]).json()[0]["replaced"], true);
+    assert_eq!(ask(&["list"]).json()[0]["missing"], false);
     assert_eq!((code(&["detach", "web1", "data1"]), code(&["detach", "web1", "data1"])), (0, 4));
     assert_eq!(ask(&["list"]).json(), json!([]));
 }
@@ -210,7 +210,7 @@ fn virtio_disks_are_managed_like_nbd_disks_and_follow_the_name() {
     std::fs::write(programs.join("disks"), memory).expect("a definition");
     assert!(ask(&attach).json()["xml"].as_str().is_some_and(|xml| xml.contains("/virtio/by-name/vm1'")));
     let disk = ask(&["list"]).json()[0].clone();
-    assert!(disk["volume"] == "vm1" && disk["virtio"] == true && disk["replaced"] == false, "{disk}");
+    assert!(disk["volume"] == "vm1" && disk["virtio"] == true, "{disk}");
     assert_eq!(ask(&["resize", "web1", "vm1", "--size", "128MiB"]).json()["size"], 128 << 20);
 
     cluster.ok(&["volume", "rename", "vm1", "broken"]);
@@ -221,7 +221,7 @@ fn virtio_disks_are_managed_like_nbd_disks_and_follow_the_name() {
         Ok(target) if target == Path::new("../v2") => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    assert_eq!(ask(&["list"]).json()[0]["replaced"], true);
+    assert_eq!(ask(&["list"]).json()[0]["missing"], false);
     assert_eq!(ask(&["detach", "web1", "vm1"]).code, 0);
     assert_eq!(ask(&["list"]).json(), json!([]));
 

@@ -117,16 +117,13 @@ impl GuestFiles {
     /// Fails if the file exists. For a guest, Proxmox also refuses it if another host has its number.
     pub(crate) fn create(&self, name: &str, content: &[u8]) -> Result<(), ApiError> {
         let path = self.dir.join(name);
-        let write = || {
-            path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            File::create_new(&path)?.write_all(content)
-        };
-        write().map_err(|error| failed(&path, &error))
+        File::create_new(&path).and_then(|mut file| file.write_all(content)).map_err(|error| failed(&path, &error))
     }
 
     pub(crate) fn replace(&self, name: &str, text: &str) -> Result<(), ApiError> {
         let (path, new) = (self.dir.join(name), self.dir.join(format!("{name}.tmp.{}", std::process::id())));
-        fs::write(&new, text).and_then(|()| fs::rename(&new, &path)).map_err(|error| failed(&path, &error))
+        let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&new, text));
+        written.and_then(|()| fs::rename(&new, &path)).map_err(|error| failed(&path, &error))
     }
 
     pub(crate) fn remove(&self, name: &str) {

@@ -89,6 +89,10 @@ impl Libvirt for Arc<Connection> {
         Ok(State(format!("{state} ({})", reason.map_or("unknown", |(_, name)| name))))
     }
 
+    async fn has_saved_memory(&self, domain: &str) -> Result<bool, Error> {
+        on_domain(self, domain, "", |domain, _| domain.has_managed_save(0)).await
+    }
+
     async fn definition(&self, domain: &str, inactive: bool) -> Result<String, Error> {
         let flags = if inactive { sys::VIR_DOMAIN_XML_INACTIVE } else { 0 };
         on_domain(self, domain, "", move |domain, _| domain.get_xml_desc(flags)).await

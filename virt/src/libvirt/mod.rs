@@ -27,6 +27,8 @@ pub trait Libvirt {
     fn domains(&self) -> impl Future<Output = Result<Vec<String>, Error>> + Send;
     /// Whether the guest runs, and why.
     fn state(&self, domain: &str) -> impl Future<Output = Result<State, Error>> + Send;
+    /// Whether its next start resumes memory that `virsh managedsave` has saved. [`State`] forgets that when libvirt restarts.
+    fn has_saved_memory(&self, domain: &str) -> impl Future<Output = Result<bool, Error>> + Send;
     /// The current domain XML or, if `inactive`, the one for the guest's next start.
     fn definition(&self, domain: &str, inactive: bool) -> impl Future<Output = Result<String, Error>> + Send;
     /// The domain XML for the guest's next start, including secrets such as the VNC password.

@@ -37,6 +37,11 @@ impl Libvirt for Virsh {
         Ok(State(run(&["domstate", "--domain", domain, "--reason"], "").await?.trim().to_owned()))
     }
 
+    async fn has_saved_memory(&self, domain: &str) -> Result<bool, Error> {
+        let output = run(&["dominfo", "--domain", domain], "").await?;
+        Ok(output.lines().any(|line| line.strip_prefix("Managed save:").is_some_and(|value| value.trim() != "no")))
+    }
+
     async fn definition(&self, domain: &str, inactive: bool) -> Result<String, Error> {
         run(&[&["dumpxml", "--domain", domain], inactive.then_some("--inactive").as_slice()].concat(), "").await
     }

@@ -2,15 +2,15 @@
 
 use super::{Hypervisor, Pending, State};
 use crate::Error;
-use crate::definition::{Firmware, Location};
-use crate::guest::{Guest, GuestVolume};
+use crate::definition::{self, Firmware};
+use crate::guest::{Guest, GuestVolume, MisnamedDisk};
 use crate::os::LibvirtFiles;
 use xsan_api::ClusterStatus;
 use xsan_backup::Platform;
 use xsan_env::os::OsRuntime;
 use xsan_env::quote;
 use xsan_types::VolumeId;
-use xsan_virt::guests::{self, misnamed_in, volumes_in};
+use xsan_virt::definition::{Layer, disks};
 use xsan_virt::libvirt::{Libvirt, connect};
 
 pub(super) struct Domains;
@@ -25,51 +25,32 @@ impl Hypervisor for Domains {
         })
     }
 
-    fn describe<'a>(&'a self, status: &'a ClusterStatus, guest: &'a str, with_files: bool) -> Pending<'a, Guest> {
+    fn describe<'a>(
+        &'a self,
+        status: &'a ClusterStatus,
+        guests: &'a [String],
+        with_files: bool,
+    ) -> Pending<'a, Vec<Result<Guest, Error>>> {
         Box::pin(async move {
-            let libvirt = connect().await?;
-            let definition = libvirt.full_definition(guest).await?;
-            let (current, state) = (libvirt.definition(guest, false).await?, libvirt.state(guest).await?);
-            let (is_active, firmware) = (state.is_active(), Firmware::of(&definition)?);
-            let parts = [("its UEFI variables", &firmware.nvram), ("the state of its TPM", &firmware.tpm)];
-            let elsewhere = parts.iter().filter(|(_, location)| **location == Location::Elsewhere);
-            let mut unsupported: Vec<String> =
-                elsewhere.map(|(part, _)| format!("{part} cannot be read from libvirt's files")).collect();
-            let (name, has_tpm) = (firmware.name.clone(), matches!(firmware.tpm, Location::Default | Location::At(_)));
-            let read = move || LibvirtFiles::of_this_host().read(&firmware, is_active);
-            let (files, unread) =
-                if with_files { OsRuntime::current().blocking(read).await } else { Default::default() };
-            let (volumes, skipped) = disks(volumes_in(&definition, status)?, volumes_in(&current, status)?);
-            for GuestVolume { target, .. } in &volumes {
-                let lacks = |name| {
-                    format!("disk {target} is useless without its backing image {name:?}, which is not backed up")
-                };
-                unsupported.extend(crate::definition::backing_of(&definition, target)?.map(lacks));
+            let (libvirt, mut described) = (connect().await?, Vec::new());
+            for guest in guests {
+                described.push(describe(&libvirt, status, guest, with_files).await);
             }
-            Ok(Guest {
-                volumes,
-                skipped,
-                misnamed: misnamed_in(&definition, status)?,
-                is_active,
-                is_paused: state.is_paused(),
-                has_tpm,
-                unsupported,
-                files,
-                unread,
-                ..Guest::new(Platform::Libvirt, name, definition)
-            })
+            Ok(described)
         })
     }
 
     fn state<'a>(&'a self, guest: &'a str) -> Pending<'a, State> {
         Box::pin(async move {
-            let state = connect().await?.state(guest).await?;
+            let libvirt = connect().await?;
+            let state = libvirt.state(guest).await?;
             let has = |reasons: &[&str]| reasons.iter().any(|reason| state.0.contains(reason));
             Ok(match state.is_active() {
                 true if state.is_paused() => State::Paused,
                 true => State::Running,
                 false if has(&["migrated"]) => State::Migrated,
-                // A saved guest has its memory, and its unwritten data, in a file.
+                false if libvirt.has_saved_memory(guest).await.unwrap_or(true) => State::Saved,
+                // `virsh save` puts the memory in a file that libvirt does not track.
                 false if has(&["saved", "crashed", "destroyed"]) => State::Interrupted,
                 false => State::ShutOff,
             })
@@ -123,23 +104,52 @@ fn refusal(message: &str, thaw: &str) -> Option<String> {
     }
 }
 
-/// The volumes and the other disks of the persistent definition, and those that only the running guest has.
-fn disks(persistent: Vec<guests::GuestDisk>, mut current: Vec<guests::GuestDisk>) -> (Vec<GuestVolume>, Vec<String>) {
-    let id = |disk: &guests::GuestDisk| disk.volume.as_ref().map(|volume| volume.id);
-    current.retain(|disk| !persistent.iter().any(|other| other.target == disk.target && id(other) == id(disk)));
-    for disk in &mut current {
-        // A restore must not put it in the place of the persistent disk.
-        if persistent.iter().any(|other| other.target == disk.target) {
-            disk.target.push_str("-live");
+/// It makes two calls, and a third for a guest that runs.
+async fn describe(
+    libvirt: &impl Libvirt,
+    status: &ClusterStatus,
+    name: &str,
+    with_files: bool,
+) -> Result<Guest, Error> {
+    let (persistent, state) = (libvirt.full_definition(name).await?, libvirt.state(name).await?);
+    let (is_active, firmware) = (state.is_active(), Firmware::of(&persistent)?);
+    let live = if is_active { Some(libvirt.definition(name, false).await?) } else { None };
+    let mut guest = Guest {
+        is_active,
+        is_paused: state.is_paused(),
+        has_tpm: firmware.tpm.is_in_files(),
+        ..Guest::new(Platform::Libvirt, firmware.name.clone(), persistent.clone())
+    };
+    let mut seen: Vec<(String, Option<String>)> = Vec::new();
+    for xml in [persistent].iter().chain(&live) {
+        for disk in disks(xml)? {
+            for layer in &disk.layers {
+                let (mut target, name) = (layer.target.clone(), layer.name_in(status));
+                match seen.iter().find(|(other, _)| *other == target) {
+                    Some((_, other)) if *other == name => continue,
+                    // A restore must not put it in the place of the persistent disk.
+                    Some(_) => target.push_str("-live"),
+                    None => seen.push((target.clone(), name)),
+                }
+                add(&mut guest, target, layer, disk.is_removable, status);
+            }
         }
+        let mut omitted = definition::omissions(xml)?;
+        omitted.retain(|text| !guest.unsupported.contains(text));
+        guest.unsupported.extend(omitted);
     }
-    let (mut volumes, mut skipped) = (Vec::new(), Vec::new());
-    for guests::GuestDisk { target, volume, is_removable, .. } in persistent.into_iter().chain(current) {
-        match volume {
-            Some(volume) => volumes.push(GuestVolume { target, name: volume.name, id: VolumeId(volume.id) }),
-            None if is_removable => {}
-            None => skipped.push(target),
-        }
+    if with_files {
+        let read = move || LibvirtFiles::of_this_host().read(&firmware, is_active);
+        (guest.files, guest.unread) = OsRuntime::current().blocking(read).await;
     }
-    (volumes, skipped)
+    Ok(guest)
+}
+
+fn add(guest: &mut Guest, target: String, layer: &Layer, is_removable: bool, status: &ClusterStatus) {
+    if let Some(volume) = layer.volume(status) {
+        guest.volumes.push(GuestVolume { target, name: volume.name.clone(), id: VolumeId(volume.id) });
+    } else if !(is_removable && layer.is_read_only) {
+        guest.misnamed.extend(layer.missing_in(status).map(|name| MisnamedDisk::new(&target, name)));
+        guest.skipped.push(target);
+    }
 }

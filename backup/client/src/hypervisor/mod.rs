@@ -14,8 +14,13 @@ type Pending<'a, T> = BoxFuture<'a, Result<T, Error>>;
 pub(crate) trait Hypervisor: Send + Sync {
     /// The names of all guests; `None` if the hypervisor is not installed.
     fn guests(&self) -> Pending<'_, Option<Vec<String>>>;
-    /// Reads a guest's definition, and with `with_files` what else the host stores for it.
-    fn describe<'a>(&'a self, status: &'a ClusterStatus, guest: &'a str, with_files: bool) -> Pending<'a, Guest>;
+    /// Reads the definitions of guests, and with `with_files` what else the host stores for them.
+    fn describe<'a>(
+        &'a self,
+        status: &'a ClusterStatus,
+        guests: &'a [String],
+        with_files: bool,
+    ) -> Pending<'a, Vec<Result<Guest, Error>>>;
     fn state<'a>(&'a self, guest: &'a str) -> Pending<'a, State>;
     /// Returns the number of frozen file systems, or why no freeze has started. After an error, some may be frozen.
     fn freeze<'a>(&'a self, guest: &'a str) -> Pending<'a, Result<u32, String>>;
@@ -30,8 +35,10 @@ pub(crate) enum State {
     Running,
     Paused,
     ShutOff,
-    /// It has no process, but did not shut down: it was saved or killed, or has crashed.
+    /// It has no process, but did not shut down: it was killed, or has crashed.
     Interrupted,
+    /// It has no process, but may have its memory, and thus its unwritten data, in a file.
+    Saved,
     /// It has no process here, because it runs on another host.
     Migrated,
 }

@@ -3,7 +3,7 @@
 use crate::definition::{Firmware, Location};
 use crate::guest::{NVRAM, TPM_PREFIX};
 use crate::{Error, error};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Access, Mode, OFlags};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
@@ -25,10 +25,21 @@ pub(crate) fn root() -> PathBuf {
 /// The state directory of libvirt's system instance.
 pub(crate) struct LibvirtFiles(PathBuf);
 
-/// A file that a restore creates.
-pub(crate) struct NewFile {
-    path: PathBuf,
-    file: GuestFile,
+/// The file with the UEFI variables of a guest, and the directory with the state of its TPM.
+#[derive(Default)]
+pub(crate) struct Paths {
+    pub nvram: Option<PathBuf>,
+    pub tpm: Option<PathBuf>,
+}
+
+/// The files that a restore writes.
+#[derive(Default)]
+pub(crate) struct NewFiles {
+    files: Vec<(PathBuf, GuestFile)>,
+    /// The directory of the TPM, if it gets files.
+    tpm: Option<PathBuf>,
+    /// UEFI variables that exist with the right content. An interrupted restore has left them, unless a guest uses them.
+    pub adopted: Option<PathBuf>,
 }
 
 fn is_plain(name: &str) -> bool {
@@ -89,9 +100,9 @@ impl LibvirtFiles {
 
     /// Where libvirt puts the UEFI variables of a guest by default.
     pub(crate) fn nvram(&self, firmware: &Firmware) -> Result<PathBuf, Error> {
-        let (name, extension) = (&firmware.name, if firmware.is_nvram_qcow2 { "qcow2" } else { "fd" });
+        let (name, (folder, ending)) = (&firmware.name, firmware.nvram_default);
         match is_plain(name) {
-            true => Ok(self.0.join(format!("qemu/nvram/{name}_VARS.{extension}"))),
+            true => Ok(self.0.join(format!("qemu/{folder}/{name}{ending}"))),
             false => {
                 Err(error(Invalid, format!("{name:?} cannot be the name of a guest"), "choose another with --name"))
             }
@@ -103,6 +114,18 @@ impl LibvirtFiles {
         Some(self.0.join("swtpm").join(firmware.uuid.as_ref()?).join(version))
     }
 
+    pub(crate) fn paths(&self, firmware: &Firmware) -> Paths {
+        let resolve = |location: &Location, default| match location {
+            Location::At(path) => Some(path.clone()),
+            Location::Default => default,
+            Location::None | Location::Elsewhere => None,
+        };
+        Paths {
+            nvram: resolve(&firmware.nvram, self.nvram(firmware).ok()),
+            tpm: resolve(&firmware.tpm, self.tpm(firmware)),
+        }
+    }
+
     /// The files of a guest, and what could not be read. A guest that has never run has none.
     pub(crate) fn read(&self, firmware: &Firmware, is_active: bool) -> (Vec<GuestFile>, Vec<String>) {
         let (mut files, mut unread, mut budget) = (Vec::new(), Vec::new(), CONTENT_BYTES_MAX);
@@ -111,62 +134,103 @@ impl LibvirtFiles {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound && !is_active => {}
             Err(cause) => unread.push(format!("{part} ({}: {cause})", path.display())),
         };
-        let resolve = |location: &Location, default| match location {
-            Location::At(path) => Some(path.clone()),
-            Location::Default => default,
-            Location::None | Location::Elsewhere => None,
-        };
-        if let Some(path) = resolve(&firmware.nvram, self.nvram(firmware).ok()) {
+        let Paths { nvram, tpm } = self.paths(firmware);
+        if let Some(path) = nvram {
             add("its UEFI variables", &path, read_file(&path, NVRAM.into(), &mut budget).map(|file| vec![file]));
         }
-        if let Some(dir) = resolve(&firmware.tpm, self.tpm(firmware)) {
+        if let Some(dir) = tpm {
             add("the state of its TPM", &dir, read_tpm(&dir, &mut budget));
         }
         (files, unread)
     }
 
-    /// Decides where the files of a backup go. That depends only on the guest's name and UUID, never on a stored path. It fails
-    /// if another guest has left its state there.
-    pub(crate) fn place(&self, firmware: &Firmware, files: Vec<GuestFile>) -> Result<Vec<NewFile>, Error> {
-        let (nvram, tpm) = (self.nvram(firmware)?, self.tpm(firmware));
-        let mut placed: Vec<NewFile> = Vec::new();
+    /// Decides where stored files go: to libvirt's defaults for the guest's name and UUID, unless the definition has the paths
+    /// of the `present` guest that it replaces. It fails if another guest has left its state there.
+    pub(crate) fn place(
+        &self,
+        firmware: &Firmware,
+        files: &[GuestFile],
+        present: Option<&Paths>,
+    ) -> Result<NewFiles, Error> {
+        let named = self.paths(firmware);
+        let own_nvram = present.and_then(|present| present.nvram.as_ref());
+        let nvram = named.nvram.filter(|path| Some(path) == own_nvram).map_or_else(|| self.nvram(firmware), Ok)?;
+        let tpm = named.tpm.filter(|dir| present.is_some_and(|it| it.tpm.as_ref() == Some(dir))).or(self.tpm(firmware));
+        let mut new = NewFiles::default();
         for file in files {
             let of_tpm =
-                file.name.strip_prefix(TPM_PREFIX).filter(|name| is_plain(name) && placed.len() <= TPM_FILES_MAX);
-            let (path, taken) = match of_tpm.zip(tpm.as_ref()) {
-                Some((name, dir)) => (dir.join(name), dir),
-                None if file.name == NVRAM => (nvram.clone(), &nvram),
-                None => return Err(error(Invalid, format!("the backup has the unknown file {:?}", file.name), "")),
+                file.name.strip_prefix(TPM_PREFIX).filter(|name| is_plain(name) && new.files.len() <= TPM_FILES_MAX);
+            let path = match of_tpm.zip(tpm.as_ref()) {
+                Some((name, dir)) => new.tpm.insert(dir.clone()).join(name),
+                None if file.name == NVRAM => nvram.clone(),
+                None => return Err(error(Invalid, format!("the guest has the unknown file {:?}", file.name), "")),
             };
-            if taken.symlink_metadata().is_ok() {
-                let advice = "move it away if no guest uses it, or restore a copy with --name";
-                return Err(error(Exists, format!("{} already exists", taken.display()), advice));
-            }
-            placed.push(NewFile { path, file });
+            let dir = path.ancestors().skip(1).find(|dir| dir.exists()).unwrap_or(Path::new("/"));
+            rustix::fs::access(dir, Access::WRITE_OK).map_err(|cause| cannot_write(dir, &cause.into()))?;
+            new.files.push((path, file.clone()));
         }
-        Ok(placed)
+        // Whether it exists. It may, if it has nothing but stored files.
+        let check = |path: &Path, found: io::Result<Vec<GuestFile>>| match found {
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
+            Ok(found) if found.iter().all(|file| files.contains(file)) => Ok(true),
+            _ => Err(already_exists(path)),
+        };
+        let mut budget = CONTENT_BYTES_MAX;
+        if Some(&nvram) != own_nvram && files.iter().any(|file| file.name == NVRAM) {
+            let found = read_file(&nvram, NVRAM.into(), &mut budget).map(|file| vec![file]);
+            new.adopted = check(&nvram, found)?.then_some(nvram);
+        }
+        if let (Some(dir), None) = (&new.tpm, present) {
+            check(dir, read_tpm(dir, &mut budget))?;
+        }
+        Ok(new)
     }
 }
 
-impl NewFile {
-    /// It gets the owner of its directory. libvirt gives the state of a TPM to swtpm's user when the guest starts.
+pub(crate) fn already_exists(path: &Path) -> Error {
+    let advice = "move it away if no guest uses it, or restore a copy with another --name";
+    error(Exists, format!("{} already exists", path.display()), advice)
+}
+
+fn cannot_write(path: &Path, cause: &io::Error) -> Error {
+    error(xsan_env::error::kind(cause), format!("cannot write {}: {cause}", path.display()), "")
+}
+
+impl NewFiles {
+    /// Each file is replaced as a whole, so this can be repeated after a crash.
     pub(crate) fn write(&self) -> Result<(), Error> {
-        let write = || {
-            let dir = self.path.parent().ok_or(io::ErrorKind::NotFound)?;
-            DirBuilder::new().recursive(true).mode(0o711).create(dir.parent().ok_or(io::ErrorKind::NotFound)?)?;
-            DirBuilder::new().recursive(true).mode(if self.file.name == NVRAM { 0o755 } else { 0o700 }).create(dir)?;
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&self.path)?;
-            let owner = dir.metadata()?;
-            fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
-            file.write_all(&self.file.content)?;
-            file.set_len(self.file.size)?;
-            file.sync_all()?;
+        for (path, file) in &self.files {
+            write_file(path, file).map_err(|cause| cannot_write(path, &cause))?;
+        }
+        // swtpm would combine the other files of a later state with these.
+        let remove_others = |dir: &Path| {
+            for entry in fs::read_dir(dir)? {
+                let entry = entry?;
+                if is_plain(&entry.file_name().to_string_lossy()) && self.files.iter().all(|it| it.0 != entry.path()) {
+                    fs::remove_file(entry.path())?;
+                }
+            }
             File::open(dir)?.sync_all()
         };
-        write().map_err(|cause: io::Error| {
-            error(xsan_env::error::kind(&cause), format!("cannot write {}: {cause}", self.path.display()), "")
-        })
+        self.tpm.iter().try_for_each(|dir| remove_others(dir).map_err(|cause| cannot_write(dir, &cause)))
     }
+}
+
+/// It gets the owner of its directory. libvirt gives the state of a TPM to swtpm's user when the guest starts.
+fn write_file(path: &Path, stored: &GuestFile) -> io::Result<()> {
+    let (dir, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::NotFound)?;
+    DirBuilder::new().recursive(true).mode(0o711).create(dir.parent().unwrap_or(dir))?;
+    DirBuilder::new().recursive(true).mode(if stored.name == NVRAM { 0o755 } else { 0o700 }).create(dir)?;
+    let new = dir.join(format!(".{}.new", name.display()));
+    let _ = fs::remove_file(&new);
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&new)?;
+    let owner = dir.metadata()?;
+    fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
+    file.write_all(&stored.content)?;
+    file.set_len(stored.size)?;
+    file.sync_all()?;
+    fs::rename(new, path)?;
+    dir.ancestors().take(3).try_for_each(|dir| File::open(dir)?.sync_all())
 }
 
 #[cfg(test)]
@@ -182,17 +246,36 @@ mod tests {
 
     #[test]
     fn no_text_of_a_backup_places_a_file_outside_its_directory() {
-        let files = LibvirtFiles("/nonexistent".into());
+        let dir = tempfile::tempdir().unwrap();
+        let files = LibvirtFiles(dir.path().into());
         let place = |name, uuid, file: &str| {
             let file = GuestFile { name: file.into(), size: 0, content: Vec::new() };
-            files.place(&firmware(name, uuid), vec![file]).ok().map(|placed| placed[0].path.display().to_string())
+            let stored =
+                Firmware { nvram: Location::At("/a".into()), tpm: Location::At("/a".into()), ..firmware(name, uuid) };
+            files.place(&stored, &[file], None).ok().map(|placed| placed.files[0].0.clone())
         };
-        assert_eq!(place("a", UUID, "nvram").unwrap(), "/nonexistent/qemu/nvram/a_VARS.fd");
-        assert_eq!(place("a", UUID, "tpm/b").unwrap(), format!("/nonexistent/swtpm/{UUID}/tpm2/b"));
+        assert_eq!(place("a", UUID, "nvram").unwrap(), dir.path().join("qemu/nvram/a_VARS.fd"));
+        assert_eq!(place("a", UUID, "tpm/b").unwrap(), dir.path().join(format!("swtpm/{UUID}/tpm2/b")));
         for file in ["tpm/../b", "tpm//b", "tpm/..", "tpm/", "/b", "firewall"] {
             assert_eq!(place("a", UUID, file), None, "{file}");
         }
         assert_eq!([place("../a", UUID, "nvram"), place("a", "../..", "tpm/b")], [None, None]);
+    }
+
+    #[test]
+    fn only_a_rollback_replaces_other_state_and_leaves_nothing_of_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, firmware) = (LibvirtFiles(dir.path().into()), firmware("a", UUID));
+        let state = |names: &[&str], byte| {
+            Vec::from_iter(names.iter().map(|name| GuestFile { name: (*name).into(), size: 9, content: vec![byte] }))
+        };
+        let (old, new) = (state(&["nvram", "tpm/a"], 1), state(&["nvram", "tpm/a", "tpm/b"], 2));
+        for _ in 0..2 {
+            files.place(&firmware, &new, None).unwrap().write().unwrap();
+        }
+        assert!(files.place(&firmware, &old[..1], None).is_err() && files.place(&firmware, &old[1..], None).is_err());
+        files.place(&firmware, &old, Some(&files.paths(&firmware))).unwrap().write().unwrap();
+        assert_eq!(files.read(&firmware, true), (old, Vec::new()));
     }
 
     #[test]

@@ -6,7 +6,7 @@ mod host_files;
 mod lock;
 
 pub use freezes::FreezeRecord;
-pub(crate) use host_files::{LibvirtFiles, NewFile, root};
+pub(crate) use host_files::{LibvirtFiles, NewFiles, already_exists, root};
 pub(crate) use lock::BackupLock;
 
 use std::io;

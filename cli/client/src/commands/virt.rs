@@ -234,7 +234,6 @@ fn print_finding(found: &Finding) {
 fn list(found: &[Attachment]) {
     let when = |one: &Attachment| match (one.now, one.config) {
         _ if one.missing => "no such volume",
-        _ if one.replaced => "name reused by another volume",
         (true, true) => "yes",
         (true, false) => "until it stops",
         (false, _) => "when it starts",

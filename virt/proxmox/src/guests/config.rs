@@ -104,6 +104,18 @@ impl Config {
         })
     }
 
+    /// What identifies the guest with this number, best first. Proxmox gives a `uid` to an older guest at its next change.
+    pub fn identities(&self, number: &str) -> Vec<String> {
+        let meta = |name| property(self.get("meta")?, &[name]);
+        let created = meta("ctime").map_or_else(|| number.to_owned(), |time| format!("{number}-{time}"));
+        meta("uid").map(str::to_owned).into_iter().chain([created]).collect()
+    }
+
+    /// The keys of the devices and directories of the host that it can write to.
+    pub fn host_devices(&self) -> impl Iterator<Item = &str> {
+        self.0.lines().filter_map(setting).filter(|(key, value)| is_host_device(key, value)).map(|(key, _)| key)
+    }
+
     /// Why its settings do not allow a freeze.
     pub(super) fn freeze_obstacle(&self) -> Option<&'static str> {
         let agent = self.get("agent").unwrap_or_default();
@@ -114,44 +126,97 @@ impl Config {
         freezes.is_some_and(is_off).then_some("the options of its guest agent turn freezing off")
     }
 
-    /// The configuration of a restored guest. `sources` has the new disk of each restored drive, and the other drives become
-    /// comments. A cloud-init drive moves to `storage`. A copy gets its own UUID and MAC addresses, and lacks the original's `uid`.
-    pub(super) fn restored(
-        &self,
-        number: u32,
-        (sources, storage): (&BTreeMap<String, String>, Option<&str>),
-        is_copy: bool,
-        mut random: impl FnMut() -> u128,
-    ) -> String {
-        let mut text = String::new();
+    /// The configuration of a restored guest, and the keys of the settings that have become comments in it.
+    pub(super) fn restored(&self, change: &Change<'_>, mut random: impl FnMut() -> u128) -> (String, Vec<String>) {
+        let &Change { number, sources, storage, is_copy, present, now_millis } = change;
+        let (mut text, mut removed) = (String::new(), Vec::new());
         for line in self.0.lines() {
             let Some((key, value)) = setting(line) else {
                 text.extend([line, "\n"]);
                 continue;
             };
+            let is_present = |source: &&str| present.is_some_and(|it| it.drives().any(|drive| drive.source == *source));
             let value = match without_number(key) {
-                kind if NOT_RESTORED.contains(&kind) => continue,
-                _ if is_drive(key) => match sources.get(key).cloned().or_else(|| medium(value, number, storage)) {
-                    Some(source) => with_source(value, &source),
-                    None => {
-                        text.extend(["#", line, "\n"]);
-                        continue;
-                    }
-                },
+                kind if NOT_RESTORED.contains(&kind) || kind == "meta" && present.is_some() => continue,
+                _ if is_drive(key) => (sources.get(key).cloned().or_else(|| medium(value, number, storage)))
+                    .or_else(|| property(value, &SOURCE).filter(is_present).map(str::to_owned))
+                    .map(|source| with_source(value, &source)),
                 // This is how the guest learns that it was restored.
-                "vmgenid" if value != "0" => uuid(random()),
-                "smbios" if is_copy => map_properties(value, |name, _| (name == "uuid").then(|| uuid(random()))),
-                "meta" if is_copy => {
-                    let is_identity = |part: &&str| ["uid=", "rtime="].iter().any(|name| part.starts_with(name));
-                    Vec::from_iter(value.split(',').filter(|part| !is_identity(part))).join(",")
-                }
-                "net" if is_copy => map_properties(value, |_, value| new_mac(value, random())),
-                _ => value.to_owned(),
+                "vmgenid" if value != "0" => Some(uuid(random())),
+                _ if !is_copy => Some(value.to_owned()),
+                "args" | "ivshmem" | "parallel" => None,
+                "serial" if value != "socket" => None,
+                _ if is_host_device(key, value) => None,
+                "smbios" => Some(map_properties(value, |name, _| (name == "uuid").then(|| uuid(random())))),
+                "meta" => Some(map_properties(value, |name, _| match name {
+                    "uid" => Some(uid(random())),
+                    "rtime" => Some(now_millis.to_string()),
+                    _ => None,
+                })),
+                "net" => Some(map_properties(value, |_, value| new_mac(value, random()))),
+                _ => Some(value.to_owned()),
             };
-            text.extend([key, ": ", &value, "\n"]);
+            match value {
+                Some(value) => text.extend([key, ": ", &value, "\n"]),
+                None => {
+                    text.extend(["#", line, "\n"]);
+                    removed.push(key.to_owned());
+                }
+            }
         }
-        text
+        text += &present.map(|present| present.kept_beside(&Self(text.clone()))).unwrap_or_default();
+        (text, removed)
     }
+
+    /// The settings that stay when `new` replaces it. The disks that `new` lacks become unused ones.
+    fn kept_beside(&self, new: &Self) -> String {
+        let settings = || self.0.lines().filter_map(setting);
+        let kept = settings().filter(|(key, _)| ["meta", "parent", "template"].contains(key));
+        let unused = settings().filter(|(key, _)| without_number(key) == "unused").map(|(_, source)| source);
+        let disks = unused.chain(self.drives().map(|drive| drive.source).filter(|source| !source.starts_with('/')));
+        let unused = disks.filter(|source| new.drives().all(|drive| drive.source != *source));
+        let unused = unused.enumerate().map(|(index, source)| format!("unused{index}: {source}\n"));
+        kept.map(|(key, value)| format!("{key}: {value}\n")).chain(unused).collect()
+    }
+}
+
+/// How a restore changes a configuration.
+pub(super) struct Change<'a> {
+    pub number: u32,
+    /// The new disk of each restored drive.
+    pub sources: &'a BTreeMap<String, String>,
+    /// Where the cloud-init drive goes.
+    pub storage: Option<&'a str>,
+    pub is_copy: bool,
+    /// The configuration that it replaces.
+    pub present: Option<&'a Config>,
+    pub now_millis: u64,
+}
+
+/// The sections of a guest's file that stay when its configuration is replaced: all but the pending changes.
+pub(super) fn snapshots(text: &str) -> String {
+    let mut is_kept = false;
+    let lines = text.lines().filter(|line| {
+        if line.starts_with('[') {
+            is_kept = !line.trim_end().eq_ignore_ascii_case("[PENDING]");
+        }
+        is_kept
+    });
+    lines.flat_map(|line| [line, "\n"]).collect()
+}
+
+fn is_host_device(key: &str, value: &str) -> bool {
+    match without_number(key) {
+        "usb" => property(value, &["", "host"]) != Some("spice"),
+        kind => ["hostpci", "virtiofs"].contains(&kind),
+    }
+}
+
+/// Proxmox's identifier of a guest: 20 digits of lowercase base 32.
+fn uid(random: u128) -> String {
+    (0..20)
+        .map(|digit| char::from(b"abcdefghijklmnopqrstuvwxyz234567"[(random >> (5 * digit)) as usize % 32]))
+        .collect()
 }
 
 /// The source of a CD-ROM. Proxmox generates a missing cloud-init disk when the guest starts.
@@ -298,9 +363,37 @@ smbios1: uuid=00000000-0000-4000-8000-000000000001,family=x
 vmgenid: 00000000-0000-4000-8000-000000000001
 
 ";
-        assert_eq!(Config::parse(GUEST).restored(7, (&sources.into(), None), true, || 1), expected);
-        let moved = Config::parse("ide0: local:100/vm-100-cloudinit.qcow2,media=cdrom\nmeta: ctime=1,rtime=2,uid=u\n");
-        let moved = moved.restored(7, (&BTreeMap::new(), Some("s")), true, || 1);
-        assert_eq!(moved, "ide0: s:vm-7-cloudinit,media=cdrom\nmeta: ctime=1\n");
+        let sources = BTreeMap::from(sources);
+        let change =
+            Change { number: 7, sources: &sources, storage: None, is_copy: true, present: None, now_millis: 9 };
+        assert_eq!(
+            Config::parse(GUEST).restored(&change, || 1),
+            (expected.into(), vec!["scsi1".into(), "virtio0".into()])
+        );
+        let other = "args: -x\nide0: local:100/vm-100-cloudinit.qcow2,media=cdrom\nmeta: ctime=1,rtime=2,uid=u\nusb0: spice\nusb1: host=1-2\n";
+        let (moved, _) = Config::parse(other).restored(&Change { storage: Some("s"), ..change }, || 1);
+        let expected = "#args: -x\nide0: s:vm-7-cloudinit,media=cdrom\nmeta: ctime=1,rtime=9,uid=baaaaaaaaaaaaaaaaaaa\nusb0: spice\n#usb1: host=1-2\n";
+        assert_eq!(moved, expected);
+    }
+
+    #[test]
+    fn a_rollback_keeps_the_identity_the_snapshots_and_every_disk_of_a_guest() {
+        let file = "memory: 2\nmeta: ctime=1,uid=u\nparent: b\nscsi0: t:vm-7-disk-2\nscsi1: t:vm-7-disk-1,backup=0\nunused0: t:vm-7-disk-0\n\
+                    [PENDING]\nmemory: 3\n[b]\nmemory: 1\n";
+        let stored =
+            Config::parse("memory: 1\nmeta: ctime=1\nparent: a\nscsi0: t:vm-7-disk-0\nscsi1: t:vm-7-disk-1,backup=0\n");
+        let (present, sources) = (Config::parse(file), BTreeMap::from([("scsi0".into(), "t:vm-7-disk-0".into())]));
+        let change = Change {
+            number: 7,
+            sources: &sources,
+            storage: None,
+            is_copy: false,
+            present: Some(&present),
+            now_millis: 9,
+        };
+        let expected = "memory: 1\nscsi0: t:vm-7-disk-0\nscsi1: t:vm-7-disk-1,backup=0\nmeta: ctime=1,uid=u\nparent: b\n\
+                        unused0: t:vm-7-disk-2\n[b]\nmemory: 1\n";
+        assert_eq!(stored.restored(&change, || 1).0 + &snapshots(file), expected);
+        assert_eq!([present.identities("7"), stored.identities("7")], [vec!["u", "7-1"], vec!["7-1"]]);
     }
 }

@@ -6,7 +6,7 @@ mod config;
 mod restore;
 
 pub use config::{Config, Drive, StorageEntry, uuid};
-pub use restore::NewGuest;
+pub use restore::{NewGuest, Placement};
 
 use crate::monitor::Monitor;
 use crate::os::{CONTAINERS, GuestFiles, MACHINES, is_same_file};

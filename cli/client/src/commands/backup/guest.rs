@@ -20,7 +20,7 @@ use xsan_api::text::time_of;
 use xsan_backup::{GuestBackup, GuestDisk};
 use xsan_backup_client::freeze::{self, FreezeRecord, Freezer};
 use xsan_backup_client::{
-    Backup, Catalog, GuestOptions, GuestRestore, GuestRestoreOptions, Store, back_up_guest, short_id,
+    Backup, Catalog, GuestOptions, GuestRestore, GuestRestoreOptions, Store, StoredGuest, back_up_guest, short_id,
 };
 use xsan_env::os;
 
@@ -177,15 +177,16 @@ async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Resu
         suffix: args.suffix,
         storage: args.storage,
         is_definition_only: args.xml.is_some(),
-        skip_damaged: args.from.skip_damaged,
+        ..GuestRestoreOptions::default()
     };
-    let mut new = GuestRestore::plan(&store, &status, guest, &options).await?;
+    let stored = StoredGuest::read(&store, guest, args.from.skip_damaged || args.xml.is_some(), &observer()).await?;
+    let mut new = GuestRestore::plan(&status, &stored, &options).await?;
     if args.from.new.pool.is_none() && args.from.new.policy.is_none() {
         args.from.new.pool = new.pool()?;
     }
     let file = args.xml.as_deref().map(create_beside).transpose()?;
     let volumes = restore_disks(client, &store, &backups, &new.volumes, &args.from).await?;
-    let definition = new.definition(client, &observer()).await.map_err(|error| {
+    let definition = new.definition(client).await.map_err(|error| {
         let definition = store.commands.definition(&id);
         Failure::from(error).and(&format!("the volumes are restored, and `{definition}` prints the stored definition"))
     })?;
