@@ -74,7 +74,7 @@ pub enum Grantee {
         /// `ADDRESS/PREFIX`, or one address.
         network: String,
     },
-    /// Everyone who may open `nbd.sock` or the vhost-user sockets of a host.
+    /// Everyone who may open `nbd.sock` or the vhost-user sockets of a host, and is not confined.
     Local,
     /// One user of each host, through a socket that serves only this volume.
     Socket {
@@ -109,6 +109,14 @@ pub struct Grant {
     /// Whether writes are refused.
     #[serde(default)]
     pub read_only: bool,
+}
+
+/// Lets a guest open a volume for ten minutes, so that it can be hot-plugged.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct VolumeOffer {
+    /// The guest's name in libvirt. Without it, the first confined process that asks gets the volume.
+    #[serde(default)]
+    pub guest: Option<String>,
 }
 
 /// Who may open a volume.
@@ -151,9 +159,9 @@ pub struct DefaultGrants {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DefaultAccess {
-    /// Everyone who may open the shared sockets of a host may read and write. The network always needs a grant.
+    /// Everyone who may open the shared sockets of a host, and is not confined, may read and write. The network always needs a grant.
     Allow,
-    /// Only root and the daemon's user may, on the hosts.
+    /// Only root, the daemon's user, and the guests that have the volume as a disk may, on the hosts.
     Deny,
 }
 

@@ -92,6 +92,7 @@ pub use volumes::*;
 pub use what_if::*;
 
 // Types of other crates that occur in requests and responses.
+pub use raft_meta::format::GUESTS_SINCE;
 pub use raft_meta::register::PINS_MAX;
 pub use raft_meta::{Job, Name, OnFull, UnprotectedWrites};
 pub use xsan_placement::FailureDomain;

@@ -41,6 +41,10 @@ operations! {
         Admin.for_tenants().audits("kind name network user");
     /// Return a volume to the default access
     POST "/v1/volumes/{name}/grants/reset" reset_grants(name) -> VolumeAccess, Admin;
+    /// Offer a volume to a running guest of this host
+    POST "/v1/volumes/{name}/offer" offer_volume(name; VolumeOffer) -> Done, Admin.audits("guest");
+    /// Withdraw the offer of a volume
+    DELETE "/v1/volumes/{name}/offer" withdraw_offer(name; VolumeOffer) -> Done, Admin.audits("guest");
     /// List the default grants of a pool or policy
     GET "/v1/default-grants/{scope}/{name}" list_default_grants(scope, name) -> DefaultGrants, Operator;
     /// Add or change a default grant

@@ -18,7 +18,7 @@ pub const RECONNECTS_SUFFIX: &str = "#reconnects";
 pub const DEVICE_SUFFIX: &str = "#device";
 
 /// The export that a client names, and the most that it asks to do with it.
-pub(crate) fn requested(name: &str) -> (&str, Permission) {
+pub fn requested(name: &str) -> (&str, Permission) {
     let name = name.strip_suffix(RECONNECTS_SUFFIX).or(name.strip_suffix(DEVICE_SUFFIX)).unwrap_or(name);
     name.strip_suffix(READ_ONLY_SUFFIX).map_or((name, Permission::ReadWrite), |name| (name, Permission::ReadOnly))
 }
@@ -37,6 +37,8 @@ pub enum Origin {
     Unix {
         /// The user of the client's process.
         uid: u32,
+        /// Its ID; 0 if this PID namespace cannot see it.
+        pid: i32,
     },
     /// Not a socket, or one that is already closed.
     Unknown,
@@ -51,7 +53,9 @@ impl Origin {
                 }
                 _ => Self::Unknown,
             },
-            Stream::Unix(stream) => stream.peer_cred().map_or(Self::Unknown, |peer| Self::Unix { uid: peer.uid() }),
+            Stream::Unix(stream) => stream
+                .peer_cred()
+                .map_or(Self::Unknown, |peer| Self::Unix { uid: peer.uid(), pid: peer.pid().unwrap_or_default() }),
             Stream::Memory(_) => Self::Unknown,
         }
     }

@@ -219,7 +219,7 @@ impl Server {
         stream.keep_alive(KEEP_ALIVE);
         let guard = self.0.sessions.admit(peer, watch)?;
         if let Some(pass) = self.0.gate.get().and_then(|gate| gate.admit(Origin::of(stream))) {
-            if matches!(Origin::of(stream), Origin::Unix { uid } if !guard.is_within_share_of(uid)) {
+            if matches!(Origin::of(stream), Origin::Unix { uid, .. } if !guard.is_within_share_of(uid)) {
                 return Err(Refused::limit("too many connections of one user".to_owned()));
             }
             guard.set_pass(pass);

@@ -2,11 +2,11 @@
 
 use crate::{Error, error};
 use std::net::SocketAddr;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, Grantee, VolumeAccess, VolumeInfo, command, socket_alias, volume_socket};
+use xsan_api::{ClusterStatus, GUESTS_SINCE, Grantee, VolumeAccess, VolumeInfo, command, socket_alias, volume_socket};
 use xsan_env::{os, quote};
 use xsan_gateway::vhost::QUEUES_MAX;
 use xsan_types::ErrorKind::{Internal, Invalid, Unavailable};
@@ -100,7 +100,12 @@ enum Transport {
 }
 
 /// The best of the `possible` transports that is granted, and whether it is read-only. A transport that can write is better than any other.
-fn choose(access: &VolumeAccess, possible: impl Fn(Transport) -> bool) -> Result<(Transport, bool), Error> {
+/// Without any, a guest uses the shared socket, where its definition admits it.
+fn choose(
+    feature_version: Option<u16>,
+    access: &VolumeAccess,
+    possible: impl Fn(Transport) -> bool,
+) -> Result<(Transport, bool), Error> {
     if !access.restricted {
         return Ok((Transport::SharedSocket, false));
     }
@@ -116,13 +121,11 @@ fn choose(access: &VolumeAccess, possible: impl Fn(Transport) -> bool) -> Result
     granted
         .filter(|(transport, _)| possible(*transport))
         .max_by_key(|&(transport, read_only)| (!read_only, transport))
+        .or((feature_version >= Some(GUESTS_SINCE)).then_some((Transport::SharedSocket, false)))
         .ok_or_else(|| {
             let name = &access.volume;
-            let next = format!(
-                "run `{}`, or see docs/use/access.md for stricter grants",
-                command!("grant add {} --local", name)
-            );
-            error(Invalid, format!("volume {name} is restricted, and has no grant that such a disk can use"), &next)
+            let text = format!("volume {name} is restricted, and guests need a grant until the upgrade is finished");
+            error(Invalid, text, &format!("run `{}`", command!("grant add {} --local", name)))
         })
 }
 
@@ -130,7 +133,7 @@ fn choose(access: &VolumeAccess, possible: impl Fn(Transport) -> bool) -> Result
 pub fn nbd(status: &ClusterStatus, volume: &VolumeInfo, access: &VolumeAccess, target: &str) -> Result<String, Error> {
     let is_possible =
         |transport| volume.address.is_some() || matches!(transport, Transport::SharedSocket | Transport::OwnSocket);
-    let (transport, read_only) = choose(access, is_possible)?;
+    let (transport, read_only) = choose(status.feature_version, access, is_possible)?;
     let host = match (transport, &volume.address) {
         (Transport::Address | Transport::AddressWithTls, Some(address)) => at_address(&address.uri)
             .ok_or_else(|| error(Internal, format!("the daemon reported an invalid URI: {}", address.uri), ""))?,
@@ -208,7 +211,8 @@ pub(crate) fn parse_virtio_socket(path: &Path) -> Option<(&Path, Socket<'_>)> {
 
 /// Whether two paths lead to the same existing file.
 pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
-    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
+    let identity = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
+    identity(one).is_some_and(|one| identity(other) == Some(one))
 }
 
 /// A vhost-user disk at this host's socket. Like an NBD disk, it selects the volume by name. The guest must share its memory.
@@ -219,7 +223,7 @@ pub(crate) async fn virtio(
     target: &str,
 ) -> Result<String, Error> {
     // The daemon itself tells the guest that a disk is read-only.
-    choose(access, |transport| transport == Transport::SharedSocket)?;
+    choose(status.feature_version, access, |transport| transport == Transport::SharedSocket)?;
     let dir = node_dir(status)?;
     let socket = virtio_socket(&dir, VolumeId(volume.id));
     let link = dir.join(VIRTIO_FOLDER).join(NAMES_FOLDER).join(&volume.name);
@@ -296,10 +300,12 @@ mod tests {
         let backup = grant(Grantee::Client { name: "backup".into() }, true);
         let mut access =
             VolumeAccess { volume: "vm1".into(), restricted: true, grants: vec![backup], ..VolumeAccess::default() };
-        assert_eq!(choose(&access, |_| true).ok(), Some((Transport::AddressWithTls, true)));
-        assert!(choose(&access, |transport| transport == Transport::SharedSocket).is_err());
+        let (current, is_shared) = (Some(GUESTS_SINCE), |transport| transport == Transport::SharedSocket);
+        assert_eq!(choose(current, &access, |_| true).ok(), Some((Transport::AddressWithTls, true)));
+        assert_eq!(choose(current, &access, is_shared).ok(), Some((Transport::SharedSocket, false)));
+        assert!(choose(Some(GUESTS_SINCE - 1), &access, is_shared).is_err(), "older hosts would refuse the guest");
         access.grants.push(grant(Grantee::Local, false));
-        assert_eq!(choose(&access, |_| true).ok(), Some((Transport::SharedSocket, false)));
+        assert_eq!(choose(current, &access, |_| true).ok(), Some((Transport::SharedSocket, false)));
     }
 
     #[test]

@@ -15,6 +15,7 @@ pub mod libvirt;
 pub mod migration;
 mod monitor;
 pub mod resume;
+pub mod running;
 pub mod selinux;
 
 pub use libvirt::Scope;

@@ -1,5 +1,6 @@
 //! Keeps a gateway's connections and sockets in line with the metadata.
 
+use crate::Offers;
 use crate::gate::{Context, Refusal, SharedGate};
 use crate::sockets::Sockets;
 use raft_meta::{Consensus, Table};
@@ -7,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::Member;
+use xsan_cluster::report::RefusedClients;
 use xsan_env::runtime::TaskHandle;
 use xsan_gateway::Server;
 
@@ -20,14 +22,17 @@ pub fn enforce(
     member: &Member,
     gateway: &Server,
     dir: &Path,
+    offers: Arc<Offers>,
+    refused: Arc<RefusedClients>,
     on_refusal: impl Fn(Refusal) + Send + Sync + 'static,
 ) -> TaskHandle {
-    let context = Context { member: member.clone(), on_refusal: Box::new(on_refusal), tls_turn: Default::default() };
-    let context = Arc::new(context);
+    let (on_refusal, tls_turn) = (Box::new(on_refusal), Default::default());
+    let context =
+        Arc::new(Context { member: member.clone(), dir: dir.to_owned(), offers, refused, on_refusal, tls_turn });
     gateway.set_gate(Arc::new(SharedGate(Arc::clone(&context))));
     let of_view = member.clone();
     gateway.set_tenants(Box::new(move |export| of_view.view().tenant_of(export).map(str::to_owned)));
-    let sockets = Sockets::new(context, gateway.clone(), dir.to_owned());
+    let sockets = Sockets::new(context, gateway.clone());
     // Side by side, because sockets may wait for the system disk.
     let (reviews, sockets) = (review_access(member.clone(), gateway.clone()), keep_sockets(member.clone(), sockets));
     let upgrade = crate::records::upgrade::store_grants(member.clone());

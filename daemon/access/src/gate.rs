@@ -1,17 +1,21 @@
 //! Answers the gateway's questions about each connection from the current metadata.
 
+use crate::Offers;
 use crate::authority::Authority;
+use crate::confinement;
+use crate::local::Local;
 use crate::records::{Client, address_of, fingerprint};
 use crate::rules::{self, Credential, Source};
 use raft_meta::{MetaState, Name};
 use rustls::ServerConfig;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, OnceCell};
 use xsan_cluster::Member;
-use xsan_cluster::report::RefusedClient;
+use xsan_cluster::report::{RefusedClient, RefusedClients, RefusedPeer};
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::OpenError;
 use xsan_gateway::gate::{Gate, Origin, Pass, Permission};
@@ -35,13 +39,16 @@ pub struct Refusal {
     pub export: Option<String>,
     /// Why it was refused.
     pub reason: String,
-    /// Set if it came over TCP, and a grant would admit it.
-    pub lacks_grant: Option<RefusedClient>,
 }
 
 /// What all connections of a host share.
 pub(crate) struct Context {
     pub(crate) member: Member,
+    /// The node's directory.
+    pub(crate) dir: PathBuf,
+    pub(crate) offers: Arc<Offers>,
+    /// The refusals that health reports.
+    pub(crate) refused: Arc<RefusedClients>,
     pub(crate) on_refusal: Box<dyn Fn(Refusal) + Send + Sync>,
     /// Locked for [`TLS_INTERVAL`] by each handshake, in order of arrival.
     pub(crate) tls_turn: Mutex<()>,
@@ -50,7 +57,11 @@ pub(crate) struct Context {
 impl Context {
     fn pass(self: &Arc<Self>, origin: Origin, source: Source) -> Arc<dyn Pass> {
         let (credential, was_current, is_reported) = Default::default();
-        Arc::new(Connection { context: Arc::clone(self), origin, source, credential, was_current, is_reported })
+        let local = match (origin, &source) {
+            (Origin::Unix { uid, pid }, Source::SharedSocket) => Local::new(self, uid, pid),
+            _ => None,
+        };
+        Arc::new(Connection { context: Arc::clone(self), origin, source, local, credential, was_current, is_reported })
     }
 
     async fn catch_up(&self) -> bool {
@@ -65,7 +76,7 @@ impl Gate for SharedGate {
     fn admit(&self, origin: Origin) -> Option<Arc<dyn Pass>> {
         let source = match origin {
             // These users can open the admin socket.
-            Origin::Unix { uid } if uid == 0 || uid == rustix::process::geteuid().as_raw() => return None,
+            Origin::Unix { uid, .. } if uid == 0 || uid == rustix::process::geteuid().as_raw() => return None,
             Origin::Unix { .. } => Source::SharedSocket,
             Origin::Tcp { remote, .. } => Source::Tcp(remote),
             Origin::Unknown => Source::Unknown,
@@ -91,6 +102,7 @@ struct Connection {
     context: Arc<Context>,
     origin: Origin,
     source: Source,
+    local: Option<Local>,
     credential: OnceLock<Credential>,
     /// Whether the first attempt to get the newest metadata succeeded.
     was_current: OnceCell<bool>,
@@ -102,7 +114,16 @@ impl Connection {
         self.context.member.view()
     }
 
-    fn permission_for(&self, view: &MetaState, volume: VolumeId) -> Option<Permission> {
+    fn confined(&self) -> Option<&Local> {
+        self.local.as_ref().filter(|local| local.is_confined())
+    }
+
+    /// See [`Local::permission`].
+    fn permission_for(&self, view: &MetaState, volume: VolumeId, name: &str, opens: bool) -> Option<Permission> {
+        self.confined().map_or_else(|| self.granted(view, volume), |local| local.permission(view, volume, name, opens))
+    }
+
+    fn granted(&self, view: &MetaState, volume: VolumeId) -> Option<Permission> {
         let permission = |source: &Source| rules::permission(view, source, self.credential.get(), volume);
         permission(&self.source)
             .max(self.host_address(view, volume).and_then(|address| permission(&Source::Tcp(address))))
@@ -120,33 +141,49 @@ impl Connection {
     fn may_open_without_quorum(&self, name: &str) -> bool {
         let view = self.view();
         let is_here = |id| view.hosts.served.get(&id).is_some_and(|served| self.context.member.is(served.node));
-        let permitted = rules::volume_named(&view, name).filter(|id| self.permission_for(&view, *id).is_some());
+        let permitted =
+            rules::volume_named(&view, name).filter(|id| self.permission_for(&view, *id, name, false).is_some());
         permitted.is_some_and(|id| name.contains('@') || is_here(id))
     }
 
-    /// `lacks_grant` is the volume for which a grant would admit it.
-    fn report(&self, export: Option<&str>, reason: &str, lacks_grant: Option<VolumeId>) {
+    /// Reports that it may not open the export `name` of `volume`.
+    fn refuse(&self, view: &MetaState, volume: VolumeId, name: &str) {
+        let (reason, refused) = match (self.origin, self.confined()) {
+            (Origin::Tcp { remote, .. }, _) => {
+                let address = self.host_address(view, volume).unwrap_or(remote);
+                let client = self.client().map(str::to_owned);
+                let peer = RefusedPeer::Machine { address, client, is_reader: name.contains('@') };
+                ("it has no grant", Some(RefusedClient { volume, peer }))
+            }
+            (_, Some(local)) if confinement::limit(view, volume, Permission::ReadOnly).is_some() => {
+                ("it is not the QEMU of a guest that has this disk", local.as_refused(volume))
+            }
+            _ => ("it has no grant", None),
+        };
+        self.report(Some(name), reason, refused);
+    }
+
+    /// Health reports it if it is `refused`.
+    fn report(&self, export: Option<&str>, reason: &str, refused: Option<RefusedClient>) {
         if self.is_reported.swap(true, Ordering::Relaxed) {
             return;
+        }
+        if let Some(refused) = refused {
+            self.context.refused.note(refused, self.context.member.env.now());
         }
         let client = self.credential.get().and_then(|credential| credential.client.as_ref());
         let who = client.map_or_else(|| "anonymous".to_owned(), |client| format!("client {client}"));
         let (who, address) = match self.origin {
             Origin::Tcp { remote, .. } => (who, Some(remote)),
-            Origin::Unix { uid } => (format!("uid {uid}"), None),
+            Origin::Unix { uid, .. } => (format!("uid {uid}"), None),
             Origin::Unknown => (who, None),
         };
-        let is_reader = export.is_some_and(|name| name.contains('@'));
-        let lacks_grant = lacks_grant.zip(address).map(|(volume, address)| {
-            let address = self.host_address(&self.view(), volume).unwrap_or(address);
-            RefusedClient { volume, address, client: client.cloned(), is_reader }
-        });
         let export = export.map(|name| {
             // The token of an import is a secret.
             let name = name.split(xsan_api::TOKEN_SEPARATOR).next().unwrap_or_default();
             name.escape_default().take(REPORTED_CHARS).collect()
         });
-        (self.context.on_refusal)(Refusal { who, address, export, reason: reason.to_owned(), lacks_grant });
+        (self.context.on_refusal)(Refusal { who, address, export, reason: reason.to_owned() });
     }
 
     /// The names and addresses under which a client may have reached this host.
@@ -164,6 +201,9 @@ impl Pass for Connection {
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             self.was_current.get_or_init(|| self.context.catch_up()).await;
+            if let Some(local) = &self.local {
+                local.identify().await;
+            }
         })
     }
 
@@ -196,7 +236,7 @@ impl Pass for Connection {
 
     fn permission(&self, name: &str) -> Option<Permission> {
         let view = self.view();
-        self.permission_for(&view, rules::volume_named(&view, name)?)
+        self.permission_for(&view, rules::volume_named(&view, name)?, name, false)
     }
 
     fn check_open<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), OpenError>> {
@@ -205,21 +245,27 @@ impl Pass for Connection {
             if !is_current && !self.may_open_without_quorum(name) && !self.context.catch_up().await {
                 return Err(OpenError::NotYet("the metadata has no quorum".to_owned()));
             }
-            if self.permission(name).is_some() {
+            let view = self.view();
+            let volume = rules::volume_named(&view, name);
+            if let Some(volume) = volume.filter(|volume| self.permission_for(&view, *volume, name, true).is_some()) {
+                if let Some(admitted) = self.confined().and_then(|local| local.as_refused(volume)) {
+                    self.context.refused.forget(&admitted);
+                }
                 return Ok(());
             }
-            let view = self.view();
             if let Some(credential) = self.credential.get().filter(|credential| credential.client_id(&view).is_none()) {
                 self.report(Some(name), &format!("its certificate is revoked (SHA-256 {credential})"), None);
-            } else if let volume @ Some(_) = rules::volume_named(&view, name) {
-                self.report(Some(name), "it has no grant", volume);
+            } else if let Some(volume) = volume {
+                self.refuse(&view, volume, name);
             }
             Err(OpenError::NotFound)
         })
     }
 
     fn permission_by_key(&self, key: &str) -> Option<Permission> {
-        self.permission_for(&self.view(), rules::volume_of_key(key)?)
+        let (view, volume) = (self.view(), rules::volume_of_key(key)?);
+        self.confined()
+            .map_or_else(|| self.granted(&view, volume), |local| local.opened(&view, volume, key.contains('@')))
     }
 }
 

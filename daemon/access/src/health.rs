@@ -4,18 +4,20 @@ use crate::clients;
 use crate::records::Grants;
 use crate::rules::{Source, permission_of};
 use raft_meta::MetaState;
-use raft_meta::format::DEFAULTS_SINCE;
+use raft_meta::format::{DEFAULTS_SINCE, GUESTS_SINCE};
 use std::collections::BTreeSet;
 use xsan_api::text::{counted, names};
 use xsan_api::{CommandLine, HealthCode, Problem, command};
 use xsan_cluster::Facts;
-use xsan_cluster::report::RefusedClient;
+use xsan_cluster::report::{RefusedClient, RefusedPeer};
 
 /// The problems that need action.
 pub fn warnings<'a>(view: &MetaState, refused: impl IntoIterator<Item = &'a RefusedClient>) -> Vec<Problem> {
     let is_still_refused = |refused: &&RefusedClient| {
-        let client = refused.client.as_ref().and_then(|name| clients::find(view, name).ok());
-        permission_of(view, &Source::Tcp(refused.address), client.map(|client| client.id), refused.volume).is_none()
+        // Its host forgets a process when it admits it.
+        let RefusedPeer::Machine { address, client, .. } = &refused.peer else { return true };
+        let client = client.as_ref().and_then(|name| clients::find(view, name).ok());
+        permission_of(view, &Source::Tcp(*address), client.map(|client| client.id), refused.volume).is_none()
     };
     let refused = Vec::from_iter(refused.into_iter().filter(is_still_refused).collect::<BTreeSet<_>>());
     let by_volume = refused.chunk_by(|one, other| one.volume == other.volume);
@@ -24,22 +26,45 @@ pub fn warnings<'a>(view: &MetaState, refused: impl IntoIterator<Item = &'a Refu
 
 /// The warning about the refused clients of one volume. Of the refusals of a machine, the one that may write comes first.
 fn refusal(view: &MetaState, refused: &[&RefusedClient]) -> Option<Problem> {
-    let RefusedClient { volume, address, client, is_reader } = refused.first()?;
+    let RefusedClient { volume, peer } = refused.first()?;
     let name = view.volume(*volume).filter(|_| !view.is_trashed(*volume))?.name.to_string();
-    let machines: BTreeSet<String> = refused.iter().map(|refused| refused.address.to_string()).collect();
-    let machines = names(&Vec::from_iter(machines));
-    let add = CommandLine::new("grant add").argument(&name);
-    let add = match client {
-        Some(client) if clients::find(view, client).is_ok() => add.option("client", client),
-        _ => add.option("network", address),
+    let describe = |refused: &&RefusedClient| match &refused.peer {
+        RefusedPeer::Machine { address, .. } => address.to_string(),
+        RefusedPeer::Process { node, user, guest } => {
+            let who = guest.as_ref().map_or_else(|| format!("a process of user {user}"), |it| format!("guest {it}"));
+            who + &node.and_then(|node| view.node(node)).map_or_default(|node| format!(" on {}", node.name))
+        }
     };
-    let mut advice = format!("to admit {address}, run `{}`", add.flag("read-only", *is_reader));
-    if Grants::in_force(view, *volume) == Ok(None) {
-        let keep = command!("grant add {} --local --yes", name);
-        advice += &format!("; if guests on the hosts use the volume too, run `{keep}` before that");
-    }
-    let message = format!("volume {name} has refused {machines} for lack of a grant");
-    Some(HealthCode::CLIENT_REFUSED.problem(&name, message, advice))
+    let all = names(&Vec::from_iter(refused.iter().map(describe).collect::<BTreeSet<_>>()));
+    let add = CommandLine::new("grant add").argument(&name);
+    let (why, advice) = match peer {
+        RefusedPeer::Machine { address, client, is_reader } => {
+            let add = match client {
+                Some(client) if clients::find(view, client).is_ok() => add.option("client", client),
+                _ => add.option("network", address),
+            };
+            let mut advice = format!("to admit {address}, run `{}`", add.flag("read-only", *is_reader));
+            if Grants::in_force(view, *volume) == Ok(None) && view.version() < GUESTS_SINCE {
+                let keep = command!("grant add {} --local --yes", name);
+                advice += &format!("; if guests on the hosts use the volume too, run `{keep}` before that");
+            }
+            (" for lack of a grant", advice)
+        }
+        RefusedPeer::Process { guest: Some(guest), .. } => {
+            let (attach, xml) = (command!("virt attach {} {}", guest, name), command!("virt xml {}", name));
+            let advice = format!(
+                "if the guest should have it, run `{attach}` on its host, or `{xml}` before the command of libvirt \
+                 that adds it; otherwise its QEMU may be compromised"
+            );
+            (": a QEMU gets only the disks of its guest", advice)
+        }
+        RefusedPeer::Process { user, guest: None, .. } => {
+            let add = add.option("socket", user);
+            let advice = format!("if the program should have it, run `{add}`, and let it connect to that socket");
+            (": the shared sockets serve only root and the guests of libvirt", advice)
+        }
+    };
+    Some(HealthCode::CLIENT_REFUSED.problem(&name, format!("volume {name} has refused {all}{why}"), advice))
 }
 
 /// These never change the exit code.

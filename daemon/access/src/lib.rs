@@ -5,24 +5,28 @@
 //! | [`network`], [`records`] | what the metadata stores (docs/format/access.md) |
 //! | `authority` | issues the certificates of clients and hosts |
 //! | `rules` | decides about a connection. Pure |
+//! | `confinement`, `offers` | keep a QEMU to the disks of its guest. Pure |
 //! | `boundary` | keeps the clients of a tenant from the volumes of others. Pure |
 //! | [`copies`] | keeps a copy from being more open than its original. Pure |
 //! | `records::upgrade` | gives grants to the TCP clients that earlier releases served without one |
 //! | [`clients`], [`grants`], [`health`] | the administrative operations and notices. Pure |
-//! | `gate`, `sockets`, `enforce` | apply the rules to a gateway |
+//! | `gate`, `local`, `sockets`, `enforce` | apply the rules to a gateway |
 #![forbid(unsafe_code)]
 
 mod authority;
 pub mod boundary;
 pub mod clients;
+mod confinement;
 pub mod copies;
 pub mod defaults;
 mod enforce;
 mod gate;
 pub mod grants;
 pub mod health;
+mod local;
 mod names;
 pub mod network;
+mod offers;
 pub mod records;
 mod rules;
 mod sockets;
@@ -33,3 +37,4 @@ mod tests;
 pub use authority::{ensure_authority, parse_public_key};
 pub use enforce::enforce;
 pub use gate::Refusal;
+pub use offers::Offers;

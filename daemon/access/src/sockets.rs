@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, lchown};
-use std::path::PathBuf;
 use std::sync::Arc;
 use xsan_api::{VOLUME_SOCKETS_FOLDER, volume_socket};
 use xsan_env::descriptors::{NEAR_LIMIT, Purpose};
@@ -36,14 +35,13 @@ fn wanted(view: &MetaState, id: VolumeId) -> Option<Wanted> {
 pub(crate) struct Sockets {
     context: Arc<Context>,
     gateway: Server,
-    dir: PathBuf,
     listening: BTreeMap<VolumeId, (Wanted, TaskHandle)>,
     failed: BTreeSet<VolumeId>,
 }
 
 impl Sockets {
-    pub(crate) fn new(context: Arc<Context>, gateway: Server, dir: PathBuf) -> Self {
-        Self { context, gateway, dir, listening: BTreeMap::new(), failed: BTreeSet::new() }
+    pub(crate) fn new(context: Arc<Context>, gateway: Server) -> Self {
+        Self { context, gateway, listening: BTreeMap::new(), failed: BTreeSet::new() }
     }
 
     /// Whether a socket could not be created.
@@ -61,7 +59,7 @@ impl Sockets {
                 && let Some((socket, task)) = self.listening.remove(&id)
             {
                 // The listener would remove it on a thread that guests need, and the system disk may hang.
-                let path = volume_socket(&self.dir, socket.volume.as_str());
+                let path = volume_socket(&self.context.dir, socket.volume.as_str());
                 drop(self.context.member.env.blocking(move || fs::remove_file(path)).await);
                 task.abort();
                 task.join().await;
@@ -83,12 +81,12 @@ impl Sockets {
 
     async fn listen(&mut self, volume: VolumeId, socket: &Wanted) -> io::Result<TaskHandle> {
         let uid = xsan_api::user_id(socket.user.as_str())?;
-        let folder = self.dir.join(VOLUME_SOCKETS_FOLDER);
+        let folder = self.context.dir.join(VOLUME_SOCKETS_FOLDER);
         let prepare = move || {
             fs::create_dir_all(&folder).and_then(|()| fs::set_permissions(&folder, Permissions::from_mode(0o755)))
         };
         self.context.member.env.blocking(prepare).await?;
-        let path = volume_socket(&self.dir, socket.volume.as_str());
+        let path = volume_socket(&self.context.dir, socket.volume.as_str());
         let listener = Listener::unix(&path, &UnixOptions { mode: 0o600, group: None }).await?;
         if !listener.may_be_kept(Purpose::NewClient) {
             return Err(io::Error::other(NEAR_LIMIT));

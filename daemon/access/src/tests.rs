@@ -1,11 +1,13 @@
 //! The rules, the certificates and the stored bytes, on a metadata state without a cluster.
 
 use crate::authority::Authority;
+use crate::confinement::{Confined, limit};
 use crate::copies::Audience;
 use crate::network::Network;
+use crate::offers::OFFERED_FOR;
 use crate::records::{self, Certificate, Client, Grants, SINGLE, Settings, fingerprint};
 use crate::rules::{Credential, Source, permission};
-use crate::{clients, grants, health};
+use crate::{Offers, clients, grants, health};
 use raft_meta::{AckPolicy, Command, MetaState, NodeState, Record, Table, Transaction};
 use rcgen::KeyPair;
 use rustls::client::WebPkiServerVerifier;
@@ -17,8 +19,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::{CreateClient, DefaultAccess, Grant, Grantee, HealthCode, IssuedCertificate};
 use xsan_cluster::ClusterError;
+use xsan_env::Moment;
 use xsan_gateway::gate::Permission::{self, ReadOnly, ReadWrite};
 use xsan_types::{ClusterId, DeviceId, NodeId, PoolId, VolumeId};
+use xsan_virt::running::{Export, Guest};
 use xsan_wire::Ca;
 
 const CLUSTER: ClusterId = ClusterId(7);
@@ -150,6 +154,56 @@ fn attach(state: &mut MetaState, volume: VolumeId, node: u32, key: &str, is_atta
     let client = raft_meta::ClientId { node: Some(NodeId(node)), key: key.into() };
     let attachment = is_attached.then(|| raft_meta::Attachment { description: String::new(), since_millis: 0 });
     state.apply(&Command::Attachments(vec![raft_meta::AttachmentChange { volume, client, attachment }])).unwrap();
+}
+
+fn qemu(pid: i32, guest: &str, disks: Vec<(Export, Permission)>) -> Confined {
+    Confined { pid, identity: Some(format!("b:1:{pid}:3")), guest: Some(Guest { name: guest.into(), disks }) }
+}
+
+#[test]
+fn a_confined_process_has_only_its_disks_and_its_attachments() {
+    let mut state = cluster();
+    let exports = [(VM1, "vm1"), (VM1, "vm1@a"), (VM1, "vm1@b"), (VM2, "vm2")];
+    let own = |state: &MetaState, disks| {
+        let process = qemu(2, "web1", disks);
+        exports.map(|(volume, name)| process.own(state, volume, name))
+    };
+    let (named, writes, reads) = (|name: &str| Export::Named(name.into()), Some(ReadWrite), Some(ReadOnly));
+    assert_eq!(own(&state, vec![(named("vm1"), ReadWrite)]), [writes, writes, writes, None]);
+    assert_eq!(own(&state, vec![(named("vm1"), ReadOnly)]), [reads, None, None, None]);
+    let layers = vec![(Export::Numbered(VM2), ReadWrite), (named("vm1@a"), ReadOnly)];
+    assert_eq!(own(&state, layers), [None, reads, None, writes]);
+
+    attach(&mut state, VM1, 1, "b:1:2:4", true);
+    attach(&mut state, VM2, 1, "ro/b:1:2:3", true);
+    assert_eq!(own(&state, vec![]), [None, None, None, reads], "an earlier process with its ID does not count");
+    attach(&mut state, VM2, 1, "b:1:2:3", true);
+    assert_eq!(own(&state, vec![(named("vm2"), ReadOnly)])[3], writes, "its disk has got an overlay");
+}
+
+#[test]
+fn a_guest_needs_a_grant_only_while_older_hosts_may_run() {
+    let mut state = cluster();
+    grant(&mut state, Grantee::Network { network: "10.0.0.1".into() }, false);
+    assert_eq!([VM1, VM2].map(|volume| limit(&state, volume, ReadWrite)), [None, Some(ReadWrite)]);
+    state.apply(&Command::RaiseVersion { version: raft_meta::format::GUESTS_SINCE }).unwrap();
+    assert_eq!(limit(&state, VM1, ReadWrite), Some(ReadWrite));
+    grant(&mut state, Grantee::Local, true);
+    assert_eq!([limit(&state, VM1, ReadWrite), limit(&state, VM2, ReadOnly)], [Some(ReadOnly); 2]);
+}
+
+#[test]
+fn an_offer_admits_its_guest_or_the_first_process_until_it_expires() {
+    let (offers, now, both) = (Offers::default(), Moment(0), [qemu(1, "web1", vec![]), qemu(2, "web2", vec![])]);
+    let admitted = |volume, now, takes| both.each_ref().map(|process| offers.admits(volume, process, now, takes));
+    offers.make(VM1, None, now);
+    offers.make(VM2, Some("web2".into()), now);
+    assert_eq!(admitted(VM1, now, false), [true, true]);
+    for _ in 0..2 {
+        assert_eq!([admitted(VM1, now, true), admitted(VM2, now, true)], [[true, false], [false, true]]);
+    }
+    offers.withdraw(VM2, Some("web2".into()));
+    assert_eq!([admitted(VM1, now.after(OFFERED_FOR), true), admitted(VM2, now, true)], [[false; 2]; 2]);
 }
 
 #[test]

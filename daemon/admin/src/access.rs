@@ -1,7 +1,7 @@
 //! NBD clients and grants (docs/design/security.md#grants).
 
 use crate::cluster::Cluster;
-use crate::handler::{Admin, Answer, Routes, found, invalid, revoking};
+use crate::handler::{Admin, Answer, Routes, find_volume, found, invalid, revoking};
 use crate::pages::Page;
 use crate::paths::Path;
 use crate::tenants;
@@ -15,7 +15,7 @@ use xsan_api::PageQuery;
 use xsan_api::op;
 use xsan_api::{
     Caller, ClientInfo, ClusterAccess, CreateClient, DefaultAccess, DefaultGrants, Done, Grant, Grantee,
-    IssuedCertificate, RotateClient, SetDefaultAccess, VolumeAccess,
+    IssuedCertificate, RotateClient, SetDefaultAccess, VolumeAccess, VolumeOffer,
 };
 use xsan_cluster::ClusterError;
 use xsan_types::VolumeId;
@@ -35,6 +35,8 @@ pub(super) fn routes() -> Routes {
         .serve(op::add_grant(), add)
         .serve(op::remove_grant(), remove)
         .serve(op::reset_grants(), reset)
+        .serve(op::offer_volume(), offer)
+        .serve(op::withdraw_offer(), withdraw)
         .serve(op::list_default_grants(), list_defaults)
         .serve(op::add_default_grant(), add_default)
         .serve(op::remove_default_grant(), remove_default)
@@ -140,6 +142,18 @@ async fn remove(
 
 async fn reset(admin: Admin, Path(name): Path<String>) -> Answer<VolumeAccess> {
     revoking(&admin, admin.transact(|view, changes| grants::reset(view, changes, &name))).await
+}
+
+async fn offer(admin: Admin, Path(name): Path<String>, Json(offer): Json<VolumeOffer>) -> Answer<Done> {
+    let volume = find_volume(&*admin.current_view().await, &name)?.id;
+    admin.cluster.daemon()?.offers.make(volume, offer.guest, admin.cluster.env().now());
+    Ok(Json(Done {}))
+}
+
+async fn withdraw(admin: Admin, Path(name): Path<String>, Json(offer): Json<VolumeOffer>) -> Answer<Done> {
+    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    admin.cluster.daemon()?.offers.withdraw(volume, offer.guest);
+    Ok(Json(Done {}))
 }
 
 fn find_target(view: &MetaState, (scope, name): &(Scope, String)) -> Result<Target, ClusterError> {

@@ -42,6 +42,8 @@ pub struct Daemon {
     pub notifier: Arc<xsan_notify::Notifier>,
     /// Its events, and its copy of the audit log.
     pub logs: xsan_audit::Logs,
+    /// The volumes that it offers to guests.
+    pub offers: Arc<xsan_access::Offers>,
     /// Its counters.
     pub registry: Registry,
     /// Stops it in a shutdown of the cluster.

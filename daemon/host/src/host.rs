@@ -227,6 +227,7 @@ impl Host {
             shutdown: Gate::default(),
             conflicts: tokio::sync::Mutex::default(),
             salvages: Mutex::default(),
+            offers: Arc::default(),
             serving,
             devices,
             scheduler,

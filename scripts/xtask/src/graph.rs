@@ -59,7 +59,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-serving", &WITH_KEYS),
     ("xsan-storage", &WITH_CLUSTER),
     ("xsan-scheduler", &WITH_VIRT),
-    ("xsan-access", &WITH_CLUSTER),
+    ("xsan-access", &WITH_GUESTS),
     ("xsan-audit", &WITH_CLUSTER),
     ("xsan-https", &WITH_CLUSTER),
     ("xsan-telemetry", &WITH_CLUSTER),
@@ -114,6 +114,7 @@ const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
 const COMPONENTS: [&str; 19] =
     with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
 const WITH_VIRT: [&str; 20] = with(&COMPONENTS, &["xsan-virt"]);
+const WITH_GUESTS: [&str; 16] = with(&WITH_CLUSTER, &["xsan-virt"]);
 const WITH_KEYS: [&str; 16] = with(&WITH_CLUSTER, &["xsan-keys"]);
 const WITH_SCHEDULER: [&str; 22] = with(&COMPONENTS, &["xsan-scheduler", "xsan-keys", "xsan-access"]);
 const SERVICES: [&str; 29] = with(

@@ -30,6 +30,7 @@ mod clocks;
 mod cold;
 mod cold_readers;
 mod commands;
+mod confinement;
 mod console;
 mod crash;
 mod damage;

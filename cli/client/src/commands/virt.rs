@@ -1,6 +1,7 @@
 //! `xsan virt …`: volumes as disks of libvirt's guests. The work is done by `xsan_virt`.
 
 use super::arguments::{NewSize, name, new_size};
+use super::grant::is_in_use;
 use super::output::{self, line};
 use super::{Failure, Output, refused};
 use crate::signals::Signals;
@@ -8,7 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{Done, command};
+use xsan_api::{Done, VolumeOffer, command};
 use xsan_types::format_bytes;
 use xsan_virt::check::{self, Finding};
 use xsan_virt::disk::{self, SectorSize, target};
@@ -57,7 +58,8 @@ pub enum VirtCommand {
     /// Print the libvirt `<disk>` element for a volume.
     ///
     /// The element uses this host's socket. For a restricted volume, it follows the grants, and uses the volume's own
-    /// socket, its service address or TLS.
+    /// socket, its service address or TLS. So that `virsh attach-device` can hot-plug it, the first guest of this host that
+    /// asks within ten minutes gets the volume, unless it is in use and not shared.
     #[command(after_help = "Run `virsh edit GUEST` and paste the output under <devices>.")]
     Xml {
         /// The volume.
@@ -134,7 +136,15 @@ pub async fn run(client: Result<Client, Failure>, command: VirtCommand, output: 
     match command {
         VirtCommand::Attach { which: Which { domain, volume }, target, virtio, sector_size, when } => {
             let new = NewDisk { target, virtio };
-            let disk = guests::attach(&client?, &domain, &volume, new, sector_size, when.into()).await?;
+            let (client, offer) = (&client?, &VolumeOffer { guest: Some(domain.clone()) });
+            // Only a confined QEMU needs the offer, so a caller that may not make one can still succeed.
+            let is_offered = client.offer_volume(&volume, offer).await.is_ok();
+            let disk = guests::attach(client, &domain, &volume, new, sector_size, when.into()).await;
+            if is_offered {
+                // Otherwise it expires.
+                drop(client.withdraw_offer(&volume, offer).await);
+            }
+            let disk = disk?;
             let since = if disk.live { "" } else { " from its next start" };
             let text = format!("volume {volume} is attached as disk {} of guest {domain}{since}", disk.target);
             output::done(output, &disk, &text);
@@ -167,7 +177,12 @@ pub async fn run(client: Result<Client, Failure>, command: VirtCommand, output: 
         }
         VirtCommand::Xml { volume, target, virtio, sector_size, iothread } => {
             sector_size.check(virtio)?;
-            let xml = sector_size.apply(&disk::element(&client?, &volume, &target, virtio).await?);
+            let client = &client?;
+            let xml = sector_size.apply(&disk::element(client, &volume, &target, virtio).await?);
+            // For `virsh attach-device`. Any guest can take this offer, so it must not be the disk of another one.
+            if client.volume(&volume).await.is_ok_and(|found| found.shared || !is_in_use(&found)) {
+                drop(client.offer_volume(&volume, &VolumeOffer::default()).await);
+            }
             let xml = disk::on_io_thread(xml, iothread);
             output::done(output, &json!({ "xml": xml }), xml.trim_end());
         }

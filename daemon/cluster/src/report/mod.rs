@@ -89,7 +89,7 @@ pub struct NodeReport {
     /// The version and commit of its program.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The TCP clients that it has recently refused for lack of a grant.
+    /// The clients that it has recently refused access to a volume.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<RefusedClient>,
     /// Where it serves NBD to clients of its host.

@@ -1,28 +1,47 @@
-//! Machines that have asked for a volume without a grant (docs/design/security.md#grants).
+//! Clients that have asked for a volume that they may not open (docs/design/security.md#grants).
 
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Duration;
 use xsan_env::{Moment, Mutex};
-use xsan_types::VolumeId;
+use xsan_types::{NodeId, VolumeId};
 
 /// How long a refusal is reported. A guest that waits asks again every few seconds.
 const KEPT_FOR: Duration = Duration::from_secs(15 * 60);
 /// Beyond this number, the oldest refusal is forgotten.
 const KEPT_MAX: usize = 256;
 
-/// A TCP client that was refused.
+/// A client that was refused.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RefusedClient {
     /// The volume.
     pub volume: VolumeId,
-    /// Where it came from.
-    pub address: IpAddr,
-    /// The client whose valid certificate it had.
-    pub client: Option<String>,
-    /// It asked for a snapshot.
-    pub is_reader: bool,
+    /// Who has asked for it.
+    pub peer: RefusedPeer,
+}
+
+/// The other end of a refused connection.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum RefusedPeer {
+    /// A TCP client without a grant.
+    Machine {
+        /// Where it came from.
+        address: IpAddr,
+        /// The client whose valid certificate it had.
+        client: Option<String>,
+        /// It asked for a snapshot.
+        is_reader: bool,
+    },
+    /// A confined process.
+    Process {
+        /// The node of its host.
+        node: Option<NodeId>,
+        /// The ID of its user.
+        user: u32,
+        /// The guest whose QEMU it is.
+        guest: Option<String>,
+    },
 }
 
 /// The recent refusals of a host, oldest first.
@@ -38,6 +57,11 @@ impl RefusedClients {
             kept.pop_front();
         }
         kept.push_back((client, now));
+    }
+
+    /// Forgets the refusal of a client that has been admitted since.
+    pub fn forget(&self, client: &RefusedClient) {
+        self.0.lock().retain(|(known, _)| known != client);
     }
 
     /// The refusals to report, in an order that repetitions do not change.
@@ -56,8 +80,8 @@ mod tests {
 
     #[test]
     fn refusals_are_bounded_and_expire_unless_they_are_repeated() {
-        let (refused, address) = (RefusedClients::default(), IpAddr::from([192, 0, 2, 9]));
-        let client = |id| RefusedClient { volume: VolumeId(id), address, client: None, is_reader: false };
+        let (refused, peer) = (RefusedClients::default(), RefusedPeer::Process { node: None, user: 1, guest: None });
+        let client = |id| RefusedClient { volume: VolumeId(id), peer: peer.clone() };
         (0..1000).for_each(|id| refused.note(client(id), Moment(0)));
         let later = Moment(0).after(KEPT_FOR / 2);
         refused.note(client(999), later);

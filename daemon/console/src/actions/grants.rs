@@ -54,7 +54,7 @@ async fn ask_grant(cx: &Context, form: &mut Form<'_>) -> Result<Grant, ClientErr
     let of_clients = Vec::from_iter(active.map(|it| (format!("client:{}", it.name), format!("Client {}", it.name))));
     let mut options = Vec::from_iter(of_clients.iter().map(|(value, text)| (value.as_str(), text.as_str())));
     options.extend([
-        ("local:", "All guests of the cluster's hosts"),
+        ("local:", "Unconfined programs on the cluster's hosts"),
         ("network:", "A network"),
         ("socket:", "One user of the hosts"),
     ]);
@@ -146,7 +146,10 @@ async fn set_default(cx: &Context) -> Planned<'_> {
         if !cx.client.list_tenants().query(&PageQuery::first()).await?.is_empty() {
             return Err(invalid("the default must stay deny while there are tenants", ""));
         }
-        form.loses(word, "All guests of the hosts can read and write the volumes that have never had a grant.");
+        form.loses(
+            word,
+            "Unconfined programs on the hosts can read and write the volumes that have never had a grant.",
+        );
     } else {
         let access = cx.client.list_access().await?;
         let open = access.volumes.iter().filter(|it| !it.restricted).map(|it| it.volume.as_str());

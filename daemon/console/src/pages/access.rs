@@ -22,11 +22,12 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
     let (other, text) = match cx.client.list_access().query(&PageQuery::first()).await?.default {
         DefaultAccess::Allow => (
             "deny",
-            "The default is allow: until its first grant, a volume is open to the guests on the hosts, but not to the network.",
+            "The default is allow: until its first grant, a volume is open to unconfined programs on the hosts, but not to the network.",
         ),
-        DefaultAccess::Deny => {
-            ("allow", "The default is deny: only root on the hosts can open a volume without a grant.")
-        }
+        DefaultAccess::Deny => (
+            "allow",
+            "The default is deny: only root and its own guests on the hosts can open a volume without a grant.",
+        ),
     };
     let defaults = defaults(cx).await?;
     let clients = clients(cx, &cx.client.list_clients().await?);
@@ -143,7 +144,7 @@ pub(super) fn of_volume(cx: &Context, name: &str, access: &Result<VolumeAccess, 
         };
         match (access.restricted, access.grants.is_empty()) {
             (false, _) => {
-                html! { p.pad { "It is open to the guests on the hosts until its first grant. The network always needs a grant." } }
+                html! { p.pad { "It is open to unconfined programs on the hosts until its first grant. The network always needs a grant." } }
             }
             (true, true) => {
                 html! { div.pad { (callout(Tone::Warning, html! { p { "A guest needs a grant to open this volume. " (next) } })) } }

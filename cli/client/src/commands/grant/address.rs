@@ -15,7 +15,7 @@ pub struct Admitted {
     /// Admit TCP connections from one address, or from a network such as 10.0.5.0/24. Can be repeated.
     #[arg(long = "network", value_name = "ADDRESS[/PREFIX]", requires = "address")]
     networks: Vec<String>,
-    /// Also admit all guests of the hosts. A volume that has any grant refuses them otherwise.
+    /// Also admit unconfined programs on the hosts. A volume that has any grant refuses them otherwise.
     #[arg(long, requires = "address")]
     local: bool,
 }

@@ -15,8 +15,8 @@ use xsan_api::{ClusterAccess, DefaultAccess, Grant, Grantee, SetDefaultAccess, V
 pub enum GrantCommand {
     /// Admit a client, a network or a local user to a volume and its snapshots.
     ///
-    /// The network always needs a grant. From its first grant on, so do the guests on the hosts; only root and the daemon's
-    /// user never do. Repeat the command to change between read-only and read-write.
+    /// The network always needs a grant. Root, the daemon's user, and a libvirt guest on the hosts that has the volume as a
+    /// disk do not. Repeat the command to change between read-only and read-write.
     #[command(after_help = "Examples:
   xsan grant add vm1 --client hv1
   xsan grant add vm1 --network 10.0.5.0/24 --read-only
@@ -64,7 +64,7 @@ pub enum GrantCommand {
     /// Manage the grants that the new volumes of a pool or a policy get.
     #[command(subcommand)]
     Defaults(defaults::DefaultsCommand),
-    /// Show or set the access of local guests to volumes that have never had a grant.
+    /// Show or set the access of unconfined local programs to volumes that have never had a grant.
     Default {
         /// The new default.
         #[arg(value_enum)]
@@ -78,9 +78,9 @@ pub enum GrantCommand {
 /// The cluster's default.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Access {
-    /// Everyone who may open the shared sockets of a host may read and write.
+    /// They may read and write.
     Allow,
-    /// Only root and the daemon's user on the hosts may.
+    /// Only root and the daemon's user may.
     Deny,
 }
 
@@ -94,7 +94,7 @@ pub struct Who {
     /// TCP connections from a network such as 10.0.5.0/24, or from one address.
     #[arg(long, value_name = "ADDRESS[/PREFIX]")]
     network: Option<String>,
-    /// All guests of the hosts, through nbd.sock and the vhost-user sockets.
+    /// Unconfined programs on the hosts, through nbd.sock and the vhost-user sockets. Guests of libvirt do not need it.
     #[arg(long)]
     local: bool,
     /// One user of the hosts, through the socket volumes/VOLUME.sock in the node's directory.
@@ -160,11 +160,11 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
             confirm(
                 yes,
                 &format!(
-                    "Volume {volume} will lose its grants. Unless the default is deny, all guests on the hosts can then open it."
+                    "Volume {volume} will lose its grants. Unless the default is deny, unconfined programs on the hosts can then open it."
                 ),
             )?;
             let access = client.reset_grants(&volume).await?;
-            let state = if access.restricted { "has no grants" } else { "is open to the guests on the hosts" };
+            let state = if access.restricted { "has no grants" } else { "is open to unconfined programs on the hosts" };
             output::done(output, &access, &format!("volume {volume} {state}"));
         }
         GrantCommand::Default { access, yes } => {
@@ -188,23 +188,26 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
             let local: Vec<&str> =
                 before.volumes.iter().filter(is_local).map(|volume| volume.volume.as_str()).collect();
             if default == DefaultAccess::Deny && before.default != default && !local.is_empty() {
-                output::remark(&format!("the guests on the hosts keep their grants for {}", names(&local)));
+                output::remark(&format!("the shared sockets keep their grants for {}", names(&local)));
             }
         }
     }
     Ok(())
 }
 
-/// Asks before a grant disconnects the guests on the hosts. Returns who may open the volume so far.
+/// Asks before a grant disconnects the clients that rely on the default. Returns who may open the volume so far.
 async fn confirm_first_grant(client: &Client, volume: &str, yes: bool) -> Result<VolumeAccess, Failure> {
     let before = client.list_grants(volume).await?;
     if !yes && !before.restricted && is_in_use(&client.volume(volume).await?) {
-        confirm(yes, &format!("Volume {volume} is in use. Its first grant disconnects all other clients."))?;
+        confirm(
+            yes,
+            &format!("Volume {volume} is in use. Its first grant disconnects the clients that rely on the default."),
+        )?;
     }
     Ok(before)
 }
 
-fn is_in_use(volume: &VolumeInfo) -> bool {
+pub(super) fn is_in_use(volume: &VolumeInfo) -> bool {
     volume.clients > 0 || !volume.disconnected_clients.is_empty()
 }
 
@@ -216,7 +219,7 @@ async fn confirm_denial(client: &Client, access: &ClusterAccess) -> Result<(), F
     let in_use = status.volumes.iter().filter(|volume| is_in_use(volume)).map(|volume| volume.name.as_str());
     let affected: Vec<&str> = in_use.filter(is_open).collect();
     let question = format!(
-        "Volumes that rely on the default are in use ({}). Their guests on the hosts will be disconnected.",
+        "Volumes that rely on the default are in use ({}). Their local clients that need a grant will be disconnected.",
         names(&affected)
     );
     confirm(affected.is_empty(), &question)
@@ -225,9 +228,11 @@ async fn confirm_denial(client: &Client, access: &ClusterAccess) -> Result<(), F
 fn describe(default: DefaultAccess) -> &'static str {
     match default {
         DefaultAccess::Allow => {
-            "the default is allow: until its first grant, a volume is open to the guests on the hosts, but not to the network"
+            "the default is allow: until its first grant, a volume is open to unconfined programs on the hosts, but not to the network"
         }
-        DefaultAccess::Deny => "the default is deny: only root and the daemon's user on the hosts need no grant",
+        DefaultAccess::Deny => {
+            "the default is deny: only root, the daemon's user and a volume's own guests on the hosts need no grant"
+        }
     }
 }
 

@@ -1,0 +1,51 @@
+//! Recognizes the QEMU of a guest by the files in libvirt's run directory (docs/design/security.md#confinement).
+//!
+//! Nothing here may call libvirt, whose workers may all be waiting for such a QEMU.
+
+use crate::definition::{self, Layer};
+use crate::disk::is_same_file;
+use rustix::process::{FlockType, fcntl_getlk};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use xsan_gateway::gate::{Permission, requested};
+use xsan_types::VolumeId;
+
+/// A running guest.
+pub struct Guest {
+    /// Its name in libvirt.
+    pub name: String,
+    /// The layers of its disks that one node serves on its sockets, and what the guest does with each.
+    pub disks: Vec<(Export, Permission)>,
+}
+
+/// How a disk selects a volume or a snapshot.
+pub enum Export {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    Named(String),
+    /// By the vhost-user socket of a volume.
+    Numbered(VolumeId),
+}
+
+/// The guest whose QEMU has this process ID, with its disks at the node of `nbd_socket`. It blocks.
+pub fn guest_of(pid: i32, nbd_socket: &Path) -> Option<Guest> {
+    let root = std::env::var_os("XSAN_HYPERVISOR_ROOT").map_or_else(|| "/".into(), PathBuf::from);
+    let files = fs::read_dir(root.join("run/libvirt/qemu")).ok()?.flatten().map(|entry| entry.path());
+    let pid_file =
+        files.filter(|path| path.extension().is_some_and(|it| it == "pid")).find(|it| holder(it) == Some(pid))?;
+    let status = fs::read_to_string(pid_file.with_extension("xml")).unwrap_or_default();
+    let is_own = |layer: &Layer| layer.node_dir().is_some_and(|dir| is_same_file(&dir.join("nbd.sock"), nbd_socket));
+    let disks = definition::layers(&status).unwrap_or_default().into_iter().filter(is_own).filter_map(disk).collect();
+    Some(Guest { name: pid_file.file_stem()?.to_string_lossy().into_owned(), disks })
+}
+
+/// The process that has the write lock on a PID file. Unlike the content, QEMU cannot forge that, and it ends with the process.
+fn holder(pid_file: &Path) -> Option<i32> {
+    let lock = fcntl_getlk(File::open(pid_file).ok()?, &FlockType::ReadLock.into()).ok()??;
+    Some(lock.pid?.as_raw_nonzero().get())
+}
+
+fn disk(layer: Layer) -> Option<(Export, Permission)> {
+    let named = layer.export.map(|name| Export::Named(requested(&name).0.to_owned()));
+    let permission = if layer.is_read_only { Permission::ReadOnly } else { Permission::ReadWrite };
+    Some((named.or(layer.by_id.map(Export::Numbered))?, permission))
+}
