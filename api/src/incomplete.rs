@@ -10,6 +10,9 @@ pub const TOKEN_SEPARATOR: char = '#';
 /// The operation of a mark while an import checks that an existing volume is empty. Such a volume may hold a guest's data.
 pub const PREPARATION: &str = "preparation";
 
+/// The operation of a restored volume that has all its data, until its guest is defined.
+pub const GUEST_RESTORE: &str = "guest restore";
+
 /// The operation of a temporary volume of `xsan bench`. Once that is no longer running, the volume may be deleted.
 pub const BENCHMARK: &str = "benchmark";
 
@@ -21,7 +24,7 @@ pub const BENCHMARK_SETUP: &str = "benchmark setup";
 pub struct IncompleteInfo {
     /// Identifies the writer. It is not a secret.
     pub token: u64,
-    /// `import`, `restore`, `salvage`, [`PREPARATION`], [`BENCHMARK`] or [`BENCHMARK_SETUP`].
+    /// `import`, `restore`, `salvage`, [`GUEST_RESTORE`], [`PREPARATION`], [`BENCHMARK`] or [`BENCHMARK_SETUP`].
     pub operation: String,
     /// Whether the writer is running; `None`: that cannot be checked.
     pub running: Option<bool>,
@@ -61,6 +64,7 @@ impl IncompleteInfo {
                 )
             }
             PREPARATION => format!("the import has written nothing; run `{}`", command!("volume accept {}", name)),
+            GUEST_RESTORE => format!("it has all its data; repeat `xsan virt restore`, or {delete}"),
             BENCHMARK => "delete it with `xsan bench --clean`".to_owned(),
             BENCHMARK_SETUP => format!("if this persists, {delete}"),
             "import" => format!("repeat the import with --existing, or {delete}; {accept}"),

@@ -440,6 +440,12 @@ operations! {
     /// Set or recall the cold tier of a pool
     POST "/v1/pools/{name}/tier" set_tier(name; SetTier) -> Done, Admin.audits("place");
 
+    // Traits
+    /// Show the settings and marks that a backup of a volume stores
+    GET "/v1/volumes/{name}/traits" volume_traits(name) -> VolumeTraits, Operator;
+    /// Give a restored volume the settings and marks that it lacks
+    PATCH "/v1/volumes/{name}/traits" add_volume_traits(name; VolumeTraits) -> AddedTraits, Operator.audits("policy");
+
     // Trash
     /// List deleted volumes
     GET "/v1/trash" list_trash() ? TrashQuery -> Vec<TrashedVolume>, Viewer.for_tenants();

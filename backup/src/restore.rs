@@ -4,7 +4,7 @@ use crate::error::Error;
 use crate::format::Fault;
 use crate::format::name::{self, BackupId};
 use crate::format::pack::{PACK_BLOCKS, PIECE_BLOCKS};
-use crate::format::record::Run;
+use crate::format::record::{Backup, Run};
 use crate::index::{Extent, Place, Senders};
 use crate::packs::{self, Listing};
 use crate::repository::Repository;
@@ -35,6 +35,15 @@ struct Slice {
 }
 
 impl Repository {
+    /// A backup, and the [traits](crate::Source::traits) of its volume, which are empty if it is of an earlier release.
+    ///
+    /// # Errors
+    /// When it does not exist, its root is damaged, or the store fails.
+    pub async fn traits(&self, id: BackupId) -> Result<(Backup, Vec<u8>), Error> {
+        let record = self.backup(id).await?;
+        Ok((record.backup.clone(), record.traits()))
+    }
+
     /// How many bytes of data a backup holds: those of the volume that do not read as zeroes. Reads its index.
     ///
     /// # Errors

@@ -18,6 +18,11 @@ pub trait Source: Send + Sync + 'static {
 
     /// Reads whole blocks: at most 32, and up to 32 such reads at a time.
     fn read(&self, range: BlockRange) -> BoxFuture<'_, io::Result<Vec<u8>>>;
+
+    /// The settings and marks of the volume, as a text that the backup keeps.
+    fn traits(&self) -> &str {
+        ""
+    }
 }
 
 /// What is restored to: a volume that is large enough and reads as zeroes.

@@ -1,11 +1,12 @@
 //! Restores a backup to a new volume.
 
-use crate::{Error, Observer, Store, error};
+use crate::{Error, Observer, Store, error, short_id};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use xsan_api::client::Client;
-use xsan_api::{Original, VolumeInfo};
+use xsan_api::{GUEST_RESTORE, Original, VolumeInfo, VolumeTraits};
 use xsan_backup::{Backup, BackupId};
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{BLOCK_BYTES, ErrorKind, Lba, format_bytes};
@@ -19,6 +20,8 @@ pub struct Restore {
     client: Client,
     backup: BackupId,
     destination: Destination,
+    /// Damaged data was skipped.
+    has_gaps: bool,
 }
 
 /// Passes the repository's blocks to the task that writes them.
@@ -35,13 +38,67 @@ impl xsan_backup::Target for Pieces {
 }
 
 impl Restore {
-    /// Creates the volume.
+    /// Creates the volume, or continues with the one that an interrupted restore of this backup has left.
     pub async fn create(client: &Client, backup: &Backup, name: &str, new: NewVolume) -> Result<Self, Error> {
         let was_restricted = backup.provenance.was_restricted == Some(true);
         let original = Original { cluster: backup.cluster.to_string(), volume_id: backup.volume.0, was_restricted };
-        let (size, if_taken) = (backup.bytes, "choose another name");
-        let destination = Destination::create(client, name, size, new, Some(original), "restore", if_taken).await?;
-        Ok(Self { client: client.clone(), backup: backup.id, destination })
+        let destination = Destination::for_backup(client, name, backup.bytes, new, (backup.id.0, original)).await?;
+        Ok(Self { client: client.clone(), backup: backup.id, destination, has_gaps: false })
+    }
+
+    /// Whether an interrupted restore of this backup has left the volume, and if so, whether it has all its data.
+    pub fn progress_in(volume: &VolumeInfo, backup: &Backup) -> Option<bool> {
+        let mark = volume.incomplete.as_ref().filter(|_| Destination::is_left_by(volume, backup.id.0));
+        mark.map(|mark| mark.operation == GUEST_RESTORE)
+    }
+
+    /// Adds the policy that the backup's volume had, unless it is gone or contradicts what the user has chosen.
+    pub async fn with_policy(
+        client: &Client,
+        store: &Store,
+        backup: BackupId,
+        new: NewVolume,
+    ) -> Result<NewVolume, Error> {
+        let (None, Some(stored)) = (&new.policy, read_traits(store, backup).await?.1.policy) else { return Ok(new) };
+        let fits = |pool: &Option<String>| pool.is_none() || new.pool.is_none() || *pool == new.pool;
+        let policy = client.show_policy(&stored).await.ok().filter(|policy| fits(&policy.terms.pool));
+        Ok(NewVolume { policy: policy.map(|policy| policy.name), ..new })
+    }
+
+    /// Gives a volume the settings and marks in its backup, unless it has its own. Unless it `replaces` its original, it must not
+    /// join the plans that select the original by a label.
+    pub async fn traits(
+        client: &Client,
+        store: &Store,
+        backup: BackupId,
+        name: &str,
+        replaces: bool,
+        observer: &Observer,
+    ) -> Result<(), Error> {
+        let ((backup, mut traits), mut dropped) = (read_traits(store, backup).await?, Vec::new());
+        if !replaces && !traits.notes.labels.is_empty() {
+            let status = client.status().await?;
+            let has_original = status.cluster == backup.cluster.to_string()
+                && status.volumes.iter().any(|it| it.id == backup.volume.0);
+            // A process that cannot replicate has no groups.
+            let groups = if has_original { client.list_groups().await.unwrap_or_default() } else { Vec::new() };
+            for (group, selector) in groups.iter().filter_map(|group| Some((&group.name, group.label.as_ref()?))) {
+                if traits.notes.matches(selector) {
+                    let keys = Vec::from_iter(selector.split(',').filter_map(|term| term.split('=').next()));
+                    traits.notes.labels.retain(|key, _| !keys.contains(&key.as_str()));
+                    dropped.push(format!("label {selector}: it would add the copy to replication group {group}"));
+                }
+            }
+        }
+        if traits != VolumeTraits::default() {
+            dropped.extend(client.add_volume_traits(name, &traits).await?.dropped);
+        }
+        dropped.iter().for_each(|text| observer.notice(&format!("warning: volume {name} was restored without {text}")));
+        if let Some(reason) = &traits.suspect {
+            observer
+                .notice(&format!("warning: volume {name} is suspect, as its original was: {}", reason.escape_debug()));
+        }
+        Ok(())
     }
 
     /// Writes a backup to a volume that has the mark `token`, and is empty or has a part of that backup. The mark stays.
@@ -53,15 +110,35 @@ impl Restore {
         observer: &Observer,
     ) -> Result<(), Error> {
         let destination = Destination::marked(client, name, token).await?;
-        let mut this = Self { client: client.clone(), backup, destination };
-        this.fill(store, false, observer).await?;
+        let mut this = Self { client: client.clone(), backup, destination, has_gaps: false };
+        Self::fill(std::slice::from_mut(&mut this), store, false, false, observer).await?;
         this.destination.close().await;
         Ok(())
     }
 
-    /// Writes the data. With `skip_damaged`, damaged ranges read as zeroes.
-    pub async fn fill(&mut self, store: &Store, skip_damaged: bool, observer: &Observer) -> Result<(), Error> {
-        self.check_free_space(store).await?;
+    /// Writes the data and the [traits](Self::traits) of all volumes, unless that would not fit. With `skip_damaged`, damaged
+    /// ranges read as zeroes.
+    pub async fn fill(
+        all: &mut [Self],
+        store: &Store,
+        skip_damaged: bool,
+        replaces: bool,
+        observer: &Observer,
+    ) -> Result<(), Error> {
+        let mut needed = BTreeMap::new();
+        for this in all.iter().filter(|this| !this.destination.is_written()) {
+            this.check_free_space(store, &mut needed).await?;
+        }
+        for this in all.iter_mut().filter(|this| !this.destination.is_written()) {
+            this.write(store, skip_damaged, observer).await?;
+            // A volume may have had more data than its quota allows.
+            Self::traits(&this.client, store, this.backup, &this.destination.volume().name, replaces, observer).await?;
+        }
+        all.iter_mut().for_each(|this| this.destination.keep());
+        Ok(())
+    }
+
+    async fn write(&mut self, store: &Store, skip_damaged: bool, observer: &Observer) -> Result<(), Error> {
         let (sender, pieces) = mpsc::channel(PIECES);
         let reading =
             store.repository.restore(self.backup, Arc::new(Pieces(sender)), skip_damaged, observer.progress());
@@ -69,16 +146,23 @@ impl Restore {
         written?;
         let lost = read.map_err(|cause| store.error(&cause))?;
         let lost: u64 = lost.iter().map(|range| range.count * BLOCK_BYTES).sum();
-        if lost > 0 {
+        self.has_gaps = lost > 0;
+        if self.has_gaps {
             let (lost, name) = (format_bytes(lost), &self.destination.volume().name);
             observer.notice(&format!("warning: {lost} of damaged data was skipped and reads as zeroes in {name}"));
         }
         Ok(())
     }
 
+    /// Records that filled volumes wait only for their guest, so that a repeated restore does not write them again.
+    pub async fn await_guest(all: &[Self]) {
+        for restore in all.iter().filter(|restore| !restore.has_gaps) {
+            restore.destination.await_guest().await;
+        }
+    }
+
     /// Makes volumes that have all been filled available to guests.
     pub async fn finish(all: &mut [Self]) -> Result<(), Error> {
-        all.iter_mut().for_each(|restore| restore.destination.keep());
         for restore in all {
             restore.destination.finish().await?;
         }
@@ -90,17 +174,29 @@ impl Restore {
         self.destination.undo().await
     }
 
-    /// Refuses at once what the writer would refuse later. Only writing shows how well data compresses.
-    async fn check_free_space(&self, store: &Store) -> Result<(), Error> {
+    /// Refuses at once what the writer would refuse later. Only writing shows how well data compresses. `needed` has the data of
+    /// the earlier volumes in each pool, and how much of it an interrupted attempt has written.
+    async fn check_free_space(&self, store: &Store, needed: &mut BTreeMap<String, (u64, u64)>) -> Result<(), Error> {
         let VolumeInfo { pool, compress, live_bytes, .. } = self.destination.volume();
-        let data = store.repository.data_bytes(self.backup).await.map_err(|cause| store.error(&cause))?;
-        // What an interrupted attempt has written is overwritten.
-        let is_too_little = |free: &u64| !compress && free.saturating_add(live_bytes.unwrap_or(0)) < data;
+        let own = store.repository.data_bytes(self.backup).await.map_err(|cause| store.error(&cause))?;
+        let (data, written) = needed.entry(pool.clone()).or_default();
+        if !compress {
+            (*data, *written) = (data.saturating_add(own), written.saturating_add(live_bytes.unwrap_or(0)));
+        }
+        let is_too_little = |free: &u64| free.saturating_add(*written) < *data;
         let Some(free) = spare_bytes(&self.client, pool).await.filter(is_too_little) else { return Ok(()) };
-        let (data, free) = (format_bytes(data), format_bytes(free));
+        let (data, free) = (format_bytes(*data), format_bytes(free));
         let text =
             format!("the backup has {data} of data, but pool {pool} has only {free} of free space for a restore");
         let next = "free some space (see `xsan pool list` and `xsan volume list`), or choose another pool (--pool NAME) or a policy with compression (--policy NAME)";
         Err(error(ErrorKind::NoSpace, text, next))
     }
+}
+
+async fn read_traits(store: &Store, id: BackupId) -> Result<(Backup, VolumeTraits), Error> {
+    let (backup, text) = store.repository.traits(id).await.map_err(|cause| store.error(&cause))?;
+    let traits = if text.is_empty() { Ok(VolumeTraits::default()) } else { serde_json::from_slice(&text) };
+    let invalid =
+        |cause| error(ErrorKind::Corrupt, format!("the settings in backup {} are invalid: {cause}", short_id(id)), "");
+    Ok((backup, traits.map_err(invalid)?))
 }

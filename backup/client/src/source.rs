@@ -21,6 +21,7 @@ const READERS: usize = 8;
 
 pub struct Snapshot {
     bytes: u64,
+    traits: String,
     /// The connections for the allocation map and, if there is a base, for the map of changes.
     maps: tokio::sync::Mutex<(Disk, Option<Disk>)>,
     /// The connections for reads that are not in use.
@@ -37,6 +38,11 @@ impl Snapshot {
         since: Option<&SnapshotInfo>,
     ) -> Result<Self, Error> {
         check_ids(client, snapshot, since).await?;
+        let traits = match client.volume_traits(&volume.name).await {
+            // The daemon is of an earlier release, or the check below fails.
+            Err(Error::Refused(cause)) if cause.error_kind() == ErrorKind::NotFound => String::new(),
+            traits => serde_json::to_string(&traits?).unwrap_or_default(),
+        };
         let export = format!("{}@{}", volume.name, snapshot.name);
         let (allocation, mut idle) = (image::open(volume, &export).await?, Vec::new());
         for _ in 0..READERS {
@@ -49,7 +55,7 @@ impl Snapshot {
         check_ids(client, snapshot, since).await?;
         let changes = changes.transpose().map_err(|cause| image::of_volume(&export, &cause))?;
         let (bytes, maps) = (allocation.size(), tokio::sync::Mutex::new((allocation, changes)));
-        Ok(Self { bytes, maps, idle: Mutex::new(idle), permits: Semaphore::new(READERS) })
+        Ok(Self { bytes, traits, maps, idle: Mutex::new(idle), permits: Semaphore::new(READERS) })
     }
 }
 
@@ -90,6 +96,10 @@ impl Map for Disk {
 impl Source for Snapshot {
     fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    fn traits(&self) -> &str {
+        &self.traits
     }
 
     fn changes(&self, from: Lba) -> BoxFuture<'_, io::Result<Vec<Change>>> {

@@ -45,12 +45,12 @@ impl Repository {
             ControlFlow::Break(complete) => return Ok(complete),
             ControlFlow::Continue(begun) => Arc::new(begun),
         };
-        let (runs, sent_bytes) = match index::write(self, &begun, source, on_progress).await {
+        let (runs, sent_bytes) = match index::write(self, &begun, Arc::clone(&source), on_progress).await {
             Ok(written) => written,
             Err(error) => return Err(self.or_given_up(begun.draft.backup.id, error).await),
         };
         let backup = Backup { sent_bytes, ..begun.draft.backup.clone() };
-        self.commit(Record { backup, runs, drafts: Vec::new() }).await
+        self.commit(Record::root(backup, runs, source.traits())).await
     }
 
     /// What the draft of a backup had held may go when that is given up: then the backup finds damage that is none.

@@ -92,8 +92,22 @@ pub struct Record {
     pub backup: Backup,
     /// Newest first. Of a draft: those of the base.
     pub runs: Vec<Run>,
-    /// Of a draft: others whose packs it uses.
+    /// Of a draft: others whose packs it uses. Of a root: its [traits](Self::traits), because older releases ignore this list
+    /// there, and refuse any further field.
     pub drafts: Vec<BackupId>,
+}
+
+impl Record {
+    /// The root of a backup.
+    pub fn root(backup: Backup, runs: Vec<Run>, traits: &str) -> Self {
+        let word = |bytes: &[u8]| BackupId(bytes.iter().rfold(0, |word, byte| word << 8 | u128::from(*byte)));
+        Self { backup, runs, drafts: traits.as_bytes().chunks(size_of::<u128>()).map(word).collect() }
+    }
+
+    /// The settings and marks of the volume of a root.
+    pub fn traits(&self) -> Vec<u8> {
+        self.drafts.iter().flat_map(|word| word.0.to_le_bytes()).take_while(|byte| *byte != 0).collect()
+    }
 }
 
 /// What stands under the name of a root.
@@ -299,6 +313,15 @@ mod tests {
         assert_eq!(read_draft(&key, BackupId(5), root), Err(Fault::Magic));
         let draft = encode(&key, Kind::Draft, &record, [0; SALT_BYTES]);
         assert_eq!(read_draft(&key, BackupId(5), draft), Ok(record));
+    }
+
+    #[test]
+    fn the_traits_end_a_root_as_a_list_that_older_releases_ignore() {
+        let (key, text) = (RepositoryKey { encrypts: false, ..key() }, r#"{"policy":"silver"}"#);
+        let root = encode(&key, Kind::Root, &Record::root(record().backup, Vec::new(), text), [0; SALT_BYTES]);
+        let rest = decompress(&root[SUMMARY_END as usize..root.len() - TAG_BYTES], 100).unwrap();
+        assert_eq!(rest, [&[0, 2], text.as_bytes(), &[0; 13]].concat());
+        assert_eq!(read_root(&key, BackupId(5), root).unwrap().backup().unwrap().traits(), text.as_bytes());
     }
 
     #[test]

@@ -53,6 +53,7 @@ pub mod status;
 mod telemetry;
 mod tenants;
 pub mod tiers;
+mod traits;
 pub mod trash;
 mod upgrade;
 mod visibility;

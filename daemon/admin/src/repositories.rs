@@ -215,11 +215,20 @@ async fn restore(
         tenants::check_name(&view, &caller, name.as_str(), Some(""))?;
     }
     if request.instant {
-        let NamedRepository { place, key_file, .. } = find(&view, &caller, &repository)?;
+        let named = find(&view, &caller, &repository)?;
+        let NamedRepository { place, key_file, .. } = named.clone();
         let RestoreBackup { name, pool, policy, encrypt, labels, .. } = request;
-        let source = SourceLocation::Backup { place, key_file, id: backup.id };
-        let request = CreateImport { name, source, size: None, pool, policy, encrypt, allow_plain: false };
-        return crate::sources::create(admin, caller, request, labels).await;
+        let source = SourceLocation::Backup { place, key_file, id: backup.id.clone() };
+        let request =
+            CreateImport { name: name.clone(), source, size: None, pool, policy, encrypt, allow_plain: false };
+        return detached(admin.clone(), async move {
+            let hide = |error| visibility::repository_error(&caller, error);
+            let opened = scheduler(&admin)?.open(&named).await.map_err(hide)?;
+            let job = crate::sources::create(admin.clone(), caller.clone(), request, labels).await?;
+            opened.restore_traits(backup.id, name).await.map_err(hide)?;
+            Ok(job)
+        })
+        .await;
     }
     let pool = provision::pool(&view, &caller, request.pool.as_deref(), request.policy.as_deref(), None)?;
     let (policy, size) =

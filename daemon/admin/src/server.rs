@@ -84,6 +84,7 @@ fn routes() -> Routes {
         .serve(op::openapi(), serve_openapi)
         .merge(crate::objects::routes())
         .merge(crate::labels::routes())
+        .merge(crate::traits::routes())
         .merge(crate::tenants::routes())
         .merge(crate::repositories::routes())
         .merge(crate::job_routes::routes())

@@ -193,6 +193,13 @@ impl OpenRepository {
             Ok(Restore::into_marked(&this.client, &this.store, backup, (&name, token), &observer).await?)
         })
     }
+
+    /// Gives a volume the settings and marks that a backup has stored.
+    pub fn restore_traits(&self, backup: String, name: String) -> Pending<'_, ()> {
+        self.run(|this| async move {
+            Ok(Restore::traits(&this.client, &this.store, parse_id(&backup)?, &name, false, &logger()).await?)
+        })
+    }
 }
 
 pub(crate) fn parse_id(text: &str) -> Result<xsan_backup::BackupId, ApiError> {

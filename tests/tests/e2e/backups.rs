@@ -198,6 +198,46 @@ async fn a_sound_backup_stays_and_none_is_built_upon_a_damaged_one() {
     cluster.ok(&["backup", "restore", &ids[0], "vm2", "--from", &place]);
 }
 
+#[test]
+fn a_restored_volume_has_the_settings_and_marks_of_its_backup() {
+    let cluster = Cluster::started();
+    let (place, image) = (place(&cluster), cluster.dir().with_extension("image"));
+    let run = |words: &str| cluster.run(&Vec::from_iter(words.split(' ')));
+    let ok = |words: &str| cluster.ok(&Vec::from_iter(words.split(' ')));
+    std::fs::write(&image, noise(MIB)).expect("an image");
+    ok("job pause fetch");
+    ok(&format!("volume import {} db --instant", image.display()));
+    ok("volume source give-up db --accept-data-loss");
+    ok("job resume fetch");
+    for words in
+        ["policy create gold --max-iops 9000", "volume set db --policy gold --quota 4MiB", "volume set-shared db"]
+    {
+        ok(words);
+    }
+    ok("volume label db app=shop proxmox/owner=1 --description Orders");
+    eventually("the source is gone", || ok("volume stat db")["source"].is_null().ok_or(String::new()));
+    let id = ok(&format!("backup create db --to {place}"))["id"].as_str().expect("an ID").to_owned();
+    ok(&format!("backup repository add nas {place}"));
+    let traits = |name: &str| {
+        let volume = ok(&format!("volume stat {name}"));
+        ["policy", "quota_bytes", "shared", "description", "suspect"].map(|field| volume[field].clone())
+    };
+    assert!(!traits("db").iter().any(serde_json::Value::is_null), "{:?}", traits("db"));
+    for (name, command, option) in
+        [("a", "backup", ""), ("b", "backup", " --instant"), ("c", "job", ""), ("d", "job", " --instant")]
+    {
+        ok(&format!("{command} restore {id} {name} --from nas{option}"));
+        assert_eq!(traits(name), traits("db"), "{command}{option}");
+        assert_eq!(ok(&format!("volume stat {name}"))["labels"], serde_json::json!({ "app": "shop" }));
+    }
+    for name in ["db", "a", "b", "c", "d"] {
+        ok(&format!("volume set {name} --no-policy"));
+    }
+    ok("policy delete gold");
+    let restored = run(&format!("backup restore {id} e --from nas"));
+    assert!(restored.code == 0 && restored.stderr.contains("without policy \"gold\""), "{restored:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_fit_is_not_restored_and_nobody_else_reads_a_backup() {
     let mut cluster = Cluster::new(&["--device-size", "96MiB"]);

@@ -19,6 +19,9 @@ log() { echo "$1 $("$XSAN" snapshot list | grep -c backup-)" >>log; }
 case $1 in
   domstate) cat state 2>/dev/null || echo 'running (booted)' ;;
   dumpxml) cat domain.xml ;;
+  dominfo) if [ -e saved ]; then echo 'Managed save:   yes'; else echo 'Managed save:   no'; fi ;;
+  list) ;;
+  define) if [ -e refuse ]; then echo 'error: unsupported configuration' >&2; exit 1; fi; cat >defined ;;
   domfsfreeze)
     if [ -e no-agent ]; then echo 'error: argument unsupported: QEMU guest agent is not configured' >&2; exit 1; fi
     if [ -e foreign ]; then echo 'error: the agent is in frozen state' >&2; exit 1; fi
@@ -71,6 +74,7 @@ impl Guest {
         command.args(words.split(' ')).args(["--key-file", "key"]).current_dir(&self.dir);
         command.env("PATH", format!("{}:{}", self.dir.display(), std::env::var("PATH").unwrap_or_default()));
         command.env("XSAN", program()).env("XSAN_ADMIN", self.cluster.home().join("admin.sock"));
+        command.env("XSAN_HYPERVISOR_ROOT", &self.dir);
         command
     }
 
@@ -82,6 +86,10 @@ impl Guest {
         let done = self.run(words);
         assert_eq!(done.code, 0, "{words}: {done:?}");
         done.json()
+    }
+
+    fn write(&self, file: &str, text: &str) {
+        std::fs::write(self.dir.join(file), text).expect("a file");
     }
 
     fn read(&self, file: &str) -> String {
@@ -149,6 +157,65 @@ async fn a_guest_is_frozen_for_its_snapshots_and_is_restored_with_its_definition
     std::fs::remove_file(guest.dir.join("repository/backups").join(disk)).expect("a root");
     let found = guest.run("backup verify repository");
     assert_eq!((found.code, &found.json()["damaged_guests"][0]["guest"]), (3, &json!("web1")), "{found:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_changes_only_locations_needs_no_grant_and_can_be_repeated() {
+    let (guest, data) = (Guest::new(), noise(MIB));
+    guest.cluster.create_volume("base", "8MiB");
+    guest.cluster.guest("base").await.write(0, &data, 0).await.expect("a write");
+    let socket = guest.cluster.home().join("nbd.sock");
+    let source = |name: &str, socket: &str| {
+        format!("<source protocol='nbd' name='{name}'><host transport='unix' socket='{socket}'/></source>")
+    };
+    let own = |name| source(name, &socket.display().to_string());
+    let gone = format!("<disk type='network'>{}<target dev='vdd'/></disk>", own("sys@old"));
+    let foreign = format!("<disk type='network'>{}<target dev='vde'/></disk>", source("sys", "/nowhere/nbd.sock"));
+    let (old, new) = (guest.dir.join("vars"), guest.dir.join("var/lib/libvirt/qemu/varstore/web1.json"));
+    let xml = (guest.read("domain.xml"))
+        .replace("<devices>", &format!("<os><varstore path='{}'/></os><devices>{gone}{foreign}", old.display()))
+        .replace("<serial>", &format!("<backingStore type='network'>{}</backingStore><serial>", own("base")));
+    for (file, text) in
+        [("domain.xml", &*xml), ("vars", "{}"), ("state", "shut off (unknown)"), ("saved", ""), ("refuse", "")]
+    {
+        guest.write(file, text);
+    }
+    assert_eq!(guest.ok(BACK_UP)["consistency"], "crash-consistent", "it has saved memory");
+    std::fs::remove_file(guest.dir.join("saved")).expect("a file");
+    let backup = guest.ok(BACK_UP);
+    assert_eq!((&backup["consistency"], &backup["skipped"]), (&json!("shut-off"), &json!(["vdd", "vde", "vdc"])));
+
+    guest.cluster.ok(&["grant", "default", "deny"]);
+    guest.write("domain.xml", "");
+    let restore = "virt restore web1 --from repository --suffix -2";
+    let refuse = |words: &str| {
+        let refused = outcome(guest.command(words).env("TMPDIR", &guest.dir));
+        assert!(refused.stderr.contains("repeat this command"), "{refused:?}");
+    };
+    refuse(restore);
+    assert_eq!(guest.cluster.ok(&["volume", "stat", "base-2"])["incomplete"]["operation"], "guest restore");
+    // Neither repetition needs the data.
+    for pack in crate::backups::packs(&guest.dir.join("repository").display().to_string()) {
+        std::fs::remove_file(pack).expect("a pack");
+    }
+    refuse(restore);
+    let saved = std::fs::read_dir(&guest.dir).expect("a folder").flatten().map(|entry| entry.file_name());
+    let saved = saved.filter_map(|name| name.into_string().ok()).find(|name| name.starts_with("xsan-guest-"));
+    let expected =
+        ["name='sys'>\n", "name='base'", "by-name/data'"].iter().fold(xml.replace(&gone, ""), |xml, place| {
+            let (name, rest) = place.rsplit_once('\'').expect("a quote");
+            xml.replace(place, &format!("{name}-2'{rest}"))
+        });
+    let expected = expected.replace(&old.display().to_string(), &new.display().to_string());
+    assert_eq!(guest.read(&saved.expect("the definition")), expected);
+    assert_eq!(std::fs::read(&new).expect("the variables"), b"{}");
+
+    // The command was interrupted just after the definition, or the user has defined the guest.
+    guest.write("domain.xml", &expected);
+    assert_eq!(guest.ok(restore)["volumes"], json!(["sys-2", "base-2", "data-2"]));
+    guest.cluster.ok(&["grant", "add", "base-2", "--local"]);
+    assert!(content(&guest.cluster, "base-2", MIB).await[..MIB] == data[..]);
+    guest.ok(BACK_UP);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

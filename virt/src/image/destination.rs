@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{self, Receiver};
 use xsan_api::client::Client;
 use xsan_api::{
-    ChangeVolume, CreateVolume, DeleteVolume, Done, MarkComplete, MarkIncomplete, Original, PREPARATION,
+    ChangeVolume, CreateVolume, DeleteVolume, Done, GUEST_RESTORE, MarkComplete, MarkIncomplete, Original, PREPARATION,
     TOKEN_SEPARATOR, VolumeInfo, command,
 };
 use xsan_env::os::OsRuntime;
@@ -27,6 +27,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const RECONNECTS_PER_FLUSH_MAX: u32 = 20;
 /// Limits the cleanup, which would wait for offline hosts.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The token of a restore begins with the ID of its backup. So many random bits follow, and tell its attempts apart.
+const ATTEMPT_BITS: u32 = 16;
 
 /// A volume that receives a copy. Call [`Self::finish`] after success, and [`Self::undo`] after any failure.
 pub struct Destination {
@@ -51,17 +54,54 @@ struct Unflushed {
 }
 
 impl Destination {
-    /// Creates the volume. `operation` is `import`, `restore` or `salvage`; `if_taken` is the advice if the name is in use.
+    /// Creates the volume. `operation` is `import` or `salvage`; `if_taken` is the advice if the name is in use.
     pub async fn create(
         client: &Client,
         name: &str,
         size: u64,
         new: NewVolume,
-        copy_of: Option<Original>,
         operation: &str,
         if_taken: &str,
     ) -> Result<Self, Error> {
-        let (NewVolume { pool, policy }, mark) = (new, new_mark(operation, None));
+        Self::create_marked(client, name, size, (new, None), new_mark(operation, None), if_taken).await
+    }
+
+    /// Creates the volume for the backup with this random ID, or takes over what an interrupted restore of it has left.
+    pub async fn for_backup(
+        client: &Client,
+        name: &str,
+        size: u64,
+        new: NewVolume,
+        (backup, original): (u128, Original),
+    ) -> Result<Self, Error> {
+        let mut mark = new_mark("restore", None);
+        mark.token = backup_bits(backup) << ATTEMPT_BITS | mark.token % (1 << ATTEMPT_BITS);
+        let left =
+            client.volume(name).await.ok().filter(|volume| volume.size == size && Self::is_left_by(volume, backup));
+        let Some(old) = left.and_then(|volume| volume.incomplete) else {
+            return Self::create_marked(client, name, size, (new, Some(original)), mark, "choose another name").await;
+        };
+        let (token, is_written) = (mark.token, old.operation == GUEST_RESTORE);
+        client
+            .mark_incomplete(name, &MarkIncomplete { operation: old.operation, replaces: Some(old.token), ..mark })
+            .await?;
+        Ok(Self { existing: false, is_written, ..Self::marked(client, name, token).await? })
+    }
+
+    /// Whether a restore of the backup with this ID has abandoned the volume. No guest can have written to it.
+    pub fn is_left_by(volume: &VolumeInfo, backup: u128) -> bool {
+        let mark = volume.incomplete.as_ref();
+        mark.is_some_and(|mark| mark.running == Some(false) && mark.token >> ATTEMPT_BITS == backup_bits(backup))
+    }
+
+    async fn create_marked(
+        client: &Client,
+        name: &str,
+        size: u64,
+        (NewVolume { pool, policy }, copy_of): (NewVolume, Option<Original>),
+        mark: MarkIncomplete,
+        if_taken: &str,
+    ) -> Result<Self, Error> {
         let (token, incomplete) = (mark.token, Some(mark));
         let request =
             CreateVolume { name: name.to_owned(), size, pool, policy, incomplete, copy_of, ..CreateVolume::default() };
@@ -227,6 +267,17 @@ impl Destination {
         self.is_written = true;
     }
 
+    /// Whether [`Self::keep`] was called, or an earlier restore has written all data.
+    pub fn is_written(&self) -> bool {
+        self.is_written
+    }
+
+    /// Says in the mark that only the guest remains to be defined. If that fails, a repeated restore writes the data again.
+    pub async fn await_guest(&self) {
+        let mark = MarkIncomplete::new(self.token, GUEST_RESTORE, Some(self.token));
+        let _ = self.client.mark_incomplete(&self.volume.name, &mark).await;
+    }
+
     /// Like [`Self::keep`], and removes the mark.
     pub async fn finish(&mut self) -> Result<(), Error> {
         self.keep();
@@ -312,6 +363,11 @@ pub async fn accept(client: &Client, volume: &VolumeInfo) -> Result<(), Error> {
 
 async fn unmark(client: &Client, name: &str, token: u64) -> Result<(), Error> {
     client.mark_complete(name, &MarkComplete { token }).await.map(|Done {}| ())
+}
+
+/// The part of a backup's ID that fits into a token.
+fn backup_bits(id: u128) -> u64 {
+    (id >> (u128::BITS - 53 + ATTEMPT_BITS)) as u64
 }
 
 fn new_mark(operation: &str, replaces: Option<u64>) -> MarkIncomplete {

@@ -226,8 +226,7 @@ impl Job {
         let destination = current.insert(match options.new.clone() {
             None => Destination::claim(&self.client, name, size.unwrap_or(0), "import").await?,
             Some(new) => {
-                Destination::create(&self.client, name, fixed.unwrap_or(INITIAL_BYTES), new, None, "import", IF_TAKEN)
-                    .await?
+                Destination::create(&self.client, name, fixed.unwrap_or(INITIAL_BYTES), new, "import", IF_TAKEN).await?
             }
         });
         let observer = &self.observer;

@@ -62,8 +62,7 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
         command!("volume delete {} --now", incomplete)
     );
     let size = size.unwrap_or(source_size);
-    let mut target =
-        Destination::create(client, &incomplete, size, settings.into(), None, "salvage", &if_taken).await?;
+    let mut target = Destination::create(client, &incomplete, size, settings.into(), "salvage", &if_taken).await?;
     let salvaged = match unless_interrupted(copy(client, &source, &incomplete)).await {
         Ok(salvaged) => salvaged,
         Err(error) => {

@@ -3,7 +3,7 @@
 use super::create::{Destination, print};
 use super::list::{GuestInfo, consistency};
 use super::place::Repository;
-use super::restore::{Origin, restore_all};
+use super::restore::{ForGuest, Origin, restore_all};
 use super::{observed, observer};
 use crate::commands::image::unless_interrupted;
 use crate::commands::{Failure, Output, output, refused};
@@ -14,13 +14,14 @@ use serde_json::json;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use xsan_api::FreezeMode;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
+use xsan_api::{ClusterStatus, FreezeMode};
 use xsan_backup::{GuestBackup, GuestDisk};
 use xsan_backup_client::freeze::{self, FreezeRecord, Freezer};
 use xsan_backup_client::{
-    Backup, Catalog, GuestOptions, GuestRestore, GuestRestoreOptions, Store, StoredGuest, back_up_guest, short_id,
+    Backup, Catalog, Guest, GuestOptions, GuestRestore, GuestRestoreOptions, Restore, Store, StoredGuest,
+    back_up_guest, short_id,
 };
 use xsan_env::os;
 
@@ -36,7 +37,8 @@ pub enum GuestCommand {
     Backup(BackupArgs),
     /// Restore a guest of libvirt or Proxmox VE, and define it on this host.
     ///
-    /// Its disks become new volumes. No guest, volume or file is replaced, and the guest is not started.
+    /// Its disks become new volumes. No guest, volume or file is replaced, and the guest is not started. After an
+    /// interruption, repeat the command.
     #[command(after_help = "Examples:
   xsan virt restore web1 --from /mnt/nas/xsan
   xsan virt restore web1 --from /mnt/nas/xsan --name web1-test
@@ -167,50 +169,96 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
 
 async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Result<(), Failure> {
     let (store, catalog) = args.from.repository.read(Some(client)).await?;
-    let (guest, status) = (catalog.guest_to_restore(&args.backup)?, client.status().await?);
+    let (guest, mut status) = (catalog.guest_to_restore(&args.backup)?, client.status().await?);
     let (id, backups) = (short_id(guest.id), disk_backups(&store, &catalog, guest)?);
     if guest.name == args.backup {
         catalog.check_newest(&store, guest.id).await?;
     }
-    let options = GuestRestoreOptions {
-        name: args.name,
-        suffix: args.suffix,
-        storage: args.storage,
-        is_definition_only: args.xml.is_some(),
-        ..GuestRestoreOptions::default()
-    };
-    let stored = StoredGuest::read(&store, guest, args.from.skip_damaged || args.xml.is_some(), &observer()).await?;
-    let mut new = GuestRestore::plan(&status, &stored, &options).await?;
-    if args.from.new.pool.is_none() && args.from.new.policy.is_none() {
-        args.from.new.pool = new.pool()?;
-    }
-    let file = args.xml.as_deref().map(create_beside).transpose()?;
-    let volumes = restore_disks(client, &store, &backups, &new.volumes, &args.from).await?;
-    let definition = new.definition(client).await.map_err(|error| {
-        let definition = store.commands.definition(&id);
-        Failure::from(error).and(&format!("the volumes are restored, and `{definition}` prints the stored definition"))
-    })?;
-    let (defined, next) = match file.zip(args.xml.as_deref()) {
-        Some((file, path)) => {
-            let written = file.as_file().write_all(definition.as_bytes());
-            let written = written.and_then(|()| file.persist_noclobber(path).map(drop).map_err(|error| error.error));
-            let next = format!("to create the guest, or replace its definition: {}", new.define_command(path));
-            (written.map_err(Failure::io(format!("cannot write {}", path.display()))), next)
-        }
+    let name = args.name.clone().unwrap_or_else(|| guest.name.clone());
+    let finished = if args.xml.is_none() { finish_defined(client, &status, &backups, &name).await? } else { None };
+    let (volumes, next) = match finished {
+        Some(volumes) => (volumes, format!("guest {name} is defined")),
         None => {
-            let defined = new.define(client, &definition).await.map_err(Failure::from);
-            (defined, format!("guest {} is defined; to start it: {}", new.name, new.start_command()))
+            // The names of the volumes that an interrupted restore has left are free for this one.
+            status.volumes.retain(|volume| backups.iter().all(|backup| Restore::progress_in(volume, backup).is_none()));
+            restore_guest(client, &status, &store, (guest, &backups), &mut args).await?
         }
     };
-    defined.map_err(|error| error.and(&keep_definition(&new, &definition)))?;
-    new.warnings.iter().for_each(|warning| output::warning!("{warning}"));
     let (made, list) = (time_of(guest.made_at), volumes.join(", "));
     let text = format!("backup {id} of guest {}, created {made}, restored to {list}\n{next}", guest.name);
     let xml = args.xml.as_ref().map(|path| path.display().to_string());
     let value =
-        json!({ "id": guest.id.to_string(), "guest": guest.name, "name": new.name, "volumes": volumes, "xml": xml });
+        json!({ "id": guest.id.to_string(), "guest": guest.name, "name": name, "volumes": volumes, "xml": xml });
     output::done(output, &value, &text);
     Ok(())
+}
+
+/// Completes a restore that was interrupted after its guest was defined, and returns the guest's volumes.
+async fn finish_defined(
+    client: &Client,
+    status: &ClusterStatus,
+    backups: &[&Backup],
+    name: &str,
+) -> Result<Option<Vec<String>>, Failure> {
+    let is_filled = |volume: &&_| backups.iter().any(|backup| Restore::progress_in(volume, backup) == Some(true));
+    let mut filled = Vec::from_iter(status.volumes.iter().filter(is_filled));
+    if filled.is_empty() {
+        return Ok(None);
+    }
+    let used = Guest::describe(status, name, false).await.map(|guest| guest.volumes).unwrap_or_default();
+    filled.retain(|volume| used.iter().any(|used| used.name == volume.name));
+    for volume in &filled {
+        xsan_virt::image::accept(client, volume).await?;
+    }
+    Ok((!filled.is_empty()).then(|| used.into_iter().map(|volume| volume.name).collect()))
+}
+
+/// Returns the new volumes, and what the user can do next.
+async fn restore_guest(
+    client: &Client,
+    status: &ClusterStatus,
+    store: &Store,
+    (guest, backups): (&GuestBackup, &[&Backup]),
+    RestoreArgs { name, xml, suffix, storage, from, .. }: &mut RestoreArgs,
+) -> Result<(Vec<String>, String), Failure> {
+    let options = GuestRestoreOptions {
+        name: name.take(),
+        suffix: suffix.take(),
+        storage: storage.take(),
+        is_definition_only: xml.is_some(),
+        ..GuestRestoreOptions::default()
+    };
+    let stored = StoredGuest::read(store, guest, from.skip_damaged || xml.is_some(), &observer()).await?;
+    let mut new = GuestRestore::plan(status, &stored, &options).await?;
+    if from.new.pool.is_none() && from.new.policy.is_none() {
+        from.new.pool = new.pool()?;
+    }
+    let file = xml.as_deref().map(create_beside).transpose()?;
+    let mut distinct: Vec<(&Backup, String)> = Vec::new();
+    for (backup, volume) in backups.iter().zip(&new.volumes) {
+        // A volume can be attached twice. If two volumes get one name, the creation of the second fails.
+        if !distinct.iter().any(|(other, name)| other.id == backup.id && name == volume) {
+            distinct.push((backup, volume.clone()));
+        }
+    }
+    let kind = if new.is_copy { ForGuest::Copy } else { ForGuest::Same };
+    let define = async || {
+        let definition = new.definition(client).await?;
+        let Some((file, path)) = file.zip(xml.as_deref()) else {
+            let defined = new.define(client, &definition).await;
+            return defined.map_err(|error| Failure::from(error).and(&after_refusal(&new, &definition, from.instant)));
+        };
+        let written = file.as_file().write_all(definition.as_bytes());
+        let written = written.and_then(|()| file.persist_noclobber(path).map(drop).map_err(|error| error.error));
+        written.map_err(Failure::io(format!("cannot write {}", path.display())))
+    };
+    restore_all(client, store, &distinct, from, Some(kind), define).await?;
+    new.warnings.iter().for_each(|warning| output::warning!("{warning}"));
+    let next = match xml {
+        Some(path) => format!("to create the guest, or replace its definition: {}", new.define_command(path)),
+        None => format!("guest {} is defined; to start it: {}", new.name, new.start_command()),
+    };
+    Ok((distinct.into_iter().map(|(_, volume)| volume).collect(), next))
 }
 
 /// The backup of each disk.
@@ -228,36 +276,21 @@ fn disk_backups<'a>(store: &Store, catalog: &'a Catalog, guest: &GuestBackup) ->
     guest.disks.iter().map(|disk| catalog.disk(disk).ok_or_else(|| missing(disk))).collect()
 }
 
-/// Restores the disks of a guest to these volumes, and returns the names of the new volumes.
-async fn restore_disks(
-    client: &Client,
-    store: &Store,
-    backups: &[&Backup],
-    volumes: &[String],
-    from: &Origin,
-) -> Result<Vec<String>, Failure> {
-    let mut distinct: Vec<(&Backup, String)> = Vec::new();
-    for (backup, volume) in backups.iter().zip(volumes) {
-        // A volume can be attached twice. If two volumes get one name, the creation of the second fails.
-        if !distinct.iter().any(|(other, name)| other.id == backup.id && name == volume) {
-            distinct.push((backup, volume.clone()));
+/// The advice for a definition that was refused. It saves the definition, unless the volumes are deleted.
+fn after_refusal(new: &GuestRestore, definition: &str, is_instant: bool) -> String {
+    let save = || {
+        let mut file = tempfile::Builder::new().prefix("xsan-guest-").tempfile().ok()?;
+        file.write_all(definition.as_bytes()).ok()?;
+        file.keep().ok()
+    };
+    match (!is_instant).then(save).flatten() {
+        Some((_, path)) => {
+            format!(
+                "correct the cause, or edit the definition and run `{}`; then repeat this command",
+                new.define_command(&path)
+            )
         }
-    }
-    restore_all(client, store, &distinct, from).await?;
-    Ok(distinct.into_iter().map(|(_, volume)| volume).collect())
-}
-
-/// Saves a definition that was refused, so that the volumes need not be restored again. Returns the advice.
-fn keep_definition(new: &GuestRestore, definition: &str) -> String {
-    let saved = tempfile::Builder::new().prefix("xsan-guest-").tempfile().and_then(|mut file| {
-        file.write_all(definition.as_bytes())?;
-        file.keep().map_err(|error| error.error)
-    });
-    match saved {
-        Ok((_, path)) => {
-            format!("the volumes are restored; correct the cause or the file, and run `{}`", new.define_command(&path))
-        }
-        Err(_) => "the volumes are restored, and `xsan backup definition` prints the stored definition".to_owned(),
+        None => "correct the cause and repeat this command, or add --xml FILE to correct the definition".to_owned(),
     }
 }
 

@@ -1,7 +1,7 @@
 //! `xsan backup restore`.
 
-use super::observed;
 use super::place::Repository;
+use super::{observed, observer};
 use crate::commands::arguments::name;
 use crate::commands::image::{NewVolume, unless_interrupted};
 use crate::commands::{Failure, Output, output, sources, warnings};
@@ -48,7 +48,7 @@ pub(super) async fn restore(client: &Client, mut args: RestoreArgs, output: Outp
     if backup.name == args.backup {
         catalog.check_newest(&store, backup.id).await?;
     }
-    restore_all(client, &store, &[(backup, args.volume.clone())], &args.from).await?;
+    restore_all(client, &store, &[(backup, args.volume.clone())], &args.from, None, async || Ok(())).await?;
     let volume = warnings::find_and_warn(client, &args.volume).await?;
     let (id, of, made, uri) = (short_id(backup.id), &backup.name, time_of(backup.made_at), &volume.uri);
     let state = if volume.source.is_some() { "is ready, and is being restored" } else { "restored" };
@@ -57,28 +57,42 @@ pub(super) async fn restore(client: &Client, mut args: RestoreArgs, output: Outp
     Ok(())
 }
 
-/// Restores each backup to a new volume with the given name. After a failure, all new volumes are deleted.
+/// The guest whose disks are restored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ForGuest {
+    Same,
+    Copy,
+}
+
+/// Restores each backup to a new volume with the given name, and calls `define` before guests can use them. After a failure, the
+/// new volumes are deleted, unless they have all their data.
 pub(super) async fn restore_all(
     client: &Client,
     store: &Store,
     backups: &[(&Backup, String)],
     from: &Origin,
+    guest: Option<ForGuest>,
+    define: impl AsyncFnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    let replaces = guest == Some(ForGuest::Same);
     if from.instant {
-        return restore_instantly(client, store, backups, from).await;
+        return restore_instantly(client, store, backups, from, replaces, define).await;
     }
     let mut restores = Vec::new();
     let mut result = async {
         for (backup, name) in backups {
-            restores.push(Restore::create(client, backup, name, from.new.clone().into()).await?);
+            let new = Restore::with_policy(client, store, backup.id, from.new.clone().into()).await?;
+            restores.push(Restore::create(client, backup, name, new).await?);
         }
         if !from.allow_plain {
             refuse_plain_copies(&client.status().await?, backups)?;
         }
         unless_interrupted(observed(async |observer| {
-            for restore in &mut restores {
-                restore.fill(store, from.skip_damaged, observer).await?;
+            Restore::fill(&mut restores, store, from.skip_damaged, replaces, observer).await?;
+            if guest.is_some() {
+                Restore::await_guest(&restores).await;
             }
+            define().await?;
             Ok(Restore::finish(&mut restores).await?)
         }))
         .await
@@ -97,19 +111,26 @@ async fn restore_instantly(
     store: &Store,
     backups: &[(&Backup, String)],
     from: &Origin,
+    replaces: bool,
+    define: impl AsyncFnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let key_file = from.repository.key_file.as_deref().map(sources::absolute).transpose()?;
     let mut created = Vec::new();
     let mut result = async {
         for (backup, name) in backups {
             let (place, key_file, id) = (store.place.to_string(), key_file.clone(), backup.id.to_string());
-            let xsan_virt::image::NewVolume { pool, policy } = from.new.clone().into();
+            let xsan_virt::image::NewVolume { pool, policy } =
+                Restore::with_policy(client, store, backup.id, from.new.clone().into()).await?;
             let (name, source) = (name.clone(), SourceLocation::Backup { place, key_file, id });
             let allow_plain = from.allow_plain;
             let request = CreateImport { name, source, size: None, pool, policy, encrypt: false, allow_plain };
             created.push(sources::create(client, &request).await?);
+            Restore::traits(client, store, backup.id, &request.name, replaces, &observer()).await?;
         }
-        if from.allow_plain { Ok(()) } else { refuse_plain_copies(&client.status().await?, backups) }
+        if !from.allow_plain {
+            refuse_plain_copies(&client.status().await?, backups)?;
+        }
+        define().await
     }
     .await;
     for volume in created {
