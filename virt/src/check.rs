@@ -170,6 +170,13 @@ pub fn qemu_user() -> Option<(&'static str, u32, u32)> {
     find_qemu_user(&std::fs::read_to_string("/etc/passwd").unwrap_or_default())
 }
 
+/// Whether a user who has reached this socket may be that of guests. Unless the socket is open to everybody, only QEMU's user and
+/// the members of `socket_group` can reach it.
+pub fn may_run_guests(user: u32, socket: &Path) -> bool {
+    !socket.metadata().is_ok_and(|found| found.mode() & 0o002 != 0)
+        || qemu_user().is_some_and(|(_, qemu, _)| qemu == user)
+}
+
 /// `users` has the format of passwd(5).
 fn find_qemu_user(users: &str) -> Option<(&'static str, u32, u32)> {
     QEMU_USERS.into_iter().find_map(|name| {

@@ -1,7 +1,8 @@
 //! Keeps a gateway's connections and sockets in line with the metadata.
 
-use crate::Offers;
-use crate::gate::{Context, Refusal, SharedGate};
+use crate::context::{Context, Refusal};
+use crate::gate::SharedGate;
+use crate::offers::Offers;
 use crate::sockets::Sockets;
 use raft_meta::{Consensus, Table};
 use std::path::Path;

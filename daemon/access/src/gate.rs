@@ -1,21 +1,19 @@
 //! Answers the gateway's questions about each connection from the current metadata.
 
-use crate::Offers;
 use crate::authority::Authority;
 use crate::confinement;
+use crate::context::{Context, Refusal};
 use crate::local::Local;
 use crate::records::{Client, address_of, fingerprint};
 use crate::rules::{self, Credential, Source};
 use raft_meta::{MetaState, Name};
 use rustls::ServerConfig;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Mutex, OnceCell};
-use xsan_cluster::Member;
-use xsan_cluster::report::{RefusedClient, RefusedClients, RefusedPeer};
+use tokio::sync::OnceCell;
+use xsan_cluster::report::{RefusedClient, RefusedPeer};
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::OpenError;
 use xsan_gateway::gate::{Gate, Origin, Pass, Permission};
@@ -27,32 +25,6 @@ const NEWEST_FOR: Duration = Duration::from_secs(1);
 const TLS_INTERVAL: Duration = Duration::from_millis(4);
 /// The characters of an export name that are reported: those of the longest snapshot name.
 const REPORTED_CHARS: usize = 127;
-
-/// A connection that was refused. Each connection is reported at most once.
-#[derive(Clone, Debug)]
-pub struct Refusal {
-    /// `client NAME`, `uid NUMBER` or `anonymous`.
-    pub who: String,
-    /// Its address, if it came over TCP.
-    pub address: Option<IpAddr>,
-    /// The export that it asked for, escaped; `None` if the TLS handshake failed.
-    pub export: Option<String>,
-    /// Why it was refused.
-    pub reason: String,
-}
-
-/// What all connections of a host share.
-pub(crate) struct Context {
-    pub(crate) member: Member,
-    /// The node's directory.
-    pub(crate) dir: PathBuf,
-    pub(crate) offers: Arc<Offers>,
-    /// The refusals that health reports.
-    pub(crate) refused: Arc<RefusedClients>,
-    pub(crate) on_refusal: Box<dyn Fn(Refusal) + Send + Sync>,
-    /// Locked for [`TLS_INTERVAL`] by each handshake, in order of arrival.
-    pub(crate) tls_turn: Mutex<()>,
-}
 
 impl Context {
     fn pass(self: &Arc<Self>, origin: Origin, source: Source) -> Arc<dyn Pass> {

@@ -10,13 +10,14 @@
 //! | [`copies`] | keeps a copy from being more open than its original. Pure |
 //! | `records::upgrade` | gives grants to the TCP clients that earlier releases served without one |
 //! | [`clients`], [`grants`], [`health`] | the administrative operations and notices. Pure |
-//! | `gate`, `local`, `sockets`, `enforce` | apply the rules to a gateway |
+//! | `context`, `gate`, `local`, `sockets`, `enforce` | apply the rules to a gateway |
 #![forbid(unsafe_code)]
 
 mod authority;
 pub mod boundary;
 pub mod clients;
 mod confinement;
+mod context;
 pub mod copies;
 pub mod defaults;
 mod enforce;
@@ -35,6 +36,6 @@ pub mod tenants;
 mod tests;
 
 pub use authority::{ensure_authority, parse_public_key};
+pub use context::Refusal;
 pub use enforce::enforce;
-pub use gate::Refusal;
 pub use offers::Offers;

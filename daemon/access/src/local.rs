@@ -1,11 +1,8 @@
 //! Applies confinement to a connection to the shared sockets.
-#![allow(clippy::disallowed_methods, reason = "it reads the mode of the shared socket")]
 
 use crate::confinement::{self, Confined};
-use crate::gate::Context;
+use crate::context::Context;
 use raft_meta::MetaState;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 use xsan_cluster::report::{RefusedClient, RefusedPeer};
@@ -48,7 +45,11 @@ impl Local {
             // It may have passed its connection on, and left its ID to a QEMU.
             let guest = xsan_virt::running::guest_of(pid, &socket).filter(|_| Process::with_id(pid) == process);
             let identity = process.map(|process| process.to_string());
-            (guest.is_some() || is_confined(user, &socket)).then_some(Confined { pid, identity, guest })
+            (guest.is_some() || xsan_virt::check::may_run_guests(user, &socket)).then_some(Confined {
+                pid,
+                identity,
+                guest,
+            })
         };
         let queue = Queue::named("libvirt's run directory");
         self.confined.get_or_init(|| self.context.member.env.blocking_in(&queue, find)).await;
@@ -89,10 +90,4 @@ impl Local {
         let (node, guest) = (self.context.member.own(), self.confined()?.guest_name().cloned());
         Some(RefusedClient { volume, peer: RefusedPeer::Process { node, user: self.user, guest } })
     }
-}
-
-/// Unless the sockets are open to everybody, whoever reaches them is QEMU's user or in `socket_group`.
-fn is_confined(user: u32, socket: &Path) -> bool {
-    !socket.metadata().is_ok_and(|found| found.mode() & 0o002 != 0)
-        || xsan_virt::check::qemu_user().is_some_and(|(_, qemu, _)| qemu == user)
 }

@@ -1,7 +1,8 @@
 //! The sockets that serve one volume to one user.
 #![allow(clippy::disallowed_methods, reason = "it creates the folder of the sockets, and sets their owners")]
 
-use crate::gate::{Context, VolumeGate};
+use crate::context::Context;
+use crate::gate::VolumeGate;
 use crate::records::{Grantee, Grants, SINGLE};
 use raft_meta::{MetaState, Name};
 use std::collections::{BTreeMap, BTreeSet};
