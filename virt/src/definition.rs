@@ -1,6 +1,7 @@
 //! The disks in a guest's definition (libvirt's domain XML).
 
 pub use crate::layer::{Layer, Server};
+pub use crate::xml::child;
 use crate::{Error, error, layer};
 use roxmltree::{Document, Node, NodeId};
 use xsan_types::ErrorKind::Invalid;
@@ -101,11 +102,6 @@ pub(crate) fn io_threads(xml: &str) -> Vec<u32> {
     let drivers = || root.descendants().filter(|node| node.has_tag_name("driver"));
     ids.sort_by_cached_key(|id| drivers().filter(|driver| number(driver.attribute("iothread")) == Some(*id)).count());
     ids
-}
-
-/// The first child element with this name.
-pub fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
-    parent.children().find(|node| node.has_tag_name(name))
 }
 
 #[cfg(test)]

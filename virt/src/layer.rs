@@ -1,7 +1,7 @@
 //! The layers of a guest's disk, and which of them are volumes of this cluster.
 
-use crate::definition::child;
 use crate::disk::{self, Socket, parse_virtio_socket};
+use crate::xml::child;
 use roxmltree::{Node, NodeId};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

@@ -17,6 +17,7 @@ mod monitor;
 pub mod resume;
 pub mod running;
 pub mod selinux;
+mod xml;
 
 pub use libvirt::Scope;
 
