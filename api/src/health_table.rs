@@ -616,7 +616,7 @@ health_codes! {
         action: "Stop the guests of the site whose data is outdated, and run `xsan replication demote GROUP` there.",
         page: "recover/site.md",
     }
-    /// A replication group needs an administrator, for example because a name is taken or its guest is not found.
+    /// A replication group cannot proceed, or its newest recovery point lacks a volume, is suspect or is damaged.
     REPLICATION_FAILED {
         severities: &[Warning],
         action: "Correct the cause that the message names. Replication then continues by itself.",

@@ -182,6 +182,21 @@ pub struct RecoveryPoint {
     pub age_seconds: u64,
     /// Its volumes.
     pub volumes: Vec<String>,
+    /// The volumes of the group that it lacks, because they did not fit into the pool of the replica.
+    pub omitted: Vec<String>,
+    /// Its volumes that may have outdated blocks.
+    pub suspect: Vec<String>,
+    /// Its volumes that may have unreadable blocks at this site.
+    pub damaged: Vec<String>,
+}
+
+impl RecoveryPoint {
+    /// Its flaws, for people.
+    pub fn flaws_in_text(&self) -> Option<String> {
+        let flaws = [("lacks", &self.omitted), ("suspect:", &self.suspect), ("may be damaged:", &self.damaged)];
+        let flaws = flaws.iter().filter(|(_, names)| !names.is_empty());
+        flaws.map(|(what, names)| format!("{what} {}", names.join(", "))).reduce(|all, next| format!("{all}; {next}"))
+    }
 }
 
 /// The progress of a transfer.

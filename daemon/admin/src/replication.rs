@@ -8,7 +8,7 @@ use crate::provision::NewVolume;
 use crate::status::device_facts;
 use axum::Json;
 use axum::extract::Query;
-use raft_meta::{Batch, Creation, MetaState, NewObject};
+use raft_meta::{Batch, Command, Creation, MetaState, NewObject, SafeguardCommand};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_access::defaults::Content;
@@ -20,12 +20,16 @@ use xsan_api::{
 use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::reserve::limits_in_use;
+use xsan_cluster::rpc::Operation;
 use xsan_cluster::{ClusterError, Facts};
+use xsan_env::Mutex;
 use xsan_replication::space::{self, PoolSpace, TIGHT_PERCENT};
-use xsan_replication::{Site, groups, peers, status};
+use xsan_replication::{Site, damage, groups, peers, status};
 use xsan_types::{ErrorKind, PoolId};
 
 const CHECK_SPACE_EVERY: Duration = Duration::from_secs(3);
+/// Only the reports of volumes show lost segments. They are fetched for one in so many checks, unless a pool is tight.
+const CHECKS_PER_FULL_ONE: u64 = 10;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -141,6 +145,9 @@ async fn promote(
 ) -> Answer<ReplicationInfo> {
     let site = site(&admin)?;
     let contact = if request.force { Ok(()) } else { groups::refresh(site, &name).await? };
+    if !request.force {
+        damage::note(site.serving.member(), &admin.cluster.facts().await).await?;
+    }
     commit(&admin, &name, |view, batch| groups::promote(site, view, batch, &name, &request, contact.as_ref().err()))
         .await
 }
@@ -150,10 +157,11 @@ async fn test(
     Path(name): Path<String>,
     Json(request): Json<TestReplication>,
 ) -> Answer<TestedReplication> {
+    let suspects = Mutex::new(BTreeMap::new());
     let tested = transact_batch(&*admin.cluster, |view, _, batch| {
         let (point, pins) = groups::point(view, &name, request.point.as_deref(), admin.cluster.time().millis)?;
         let mut clones = Vec::new();
-        for volume in pins.iter().filter_map(|pin| view.volume(pin.volume)) {
+        for (volume, suspicion) in pins.into_iter().filter_map(|(pin, it)| Some((view.volume(pin.volume)?, it))) {
             let clone = format!("{}{}", volume.name, request.suffix.as_deref().unwrap_or("-test"));
             if view.volume_named(&clone).is_some() {
                 let next_step = "delete the clones of the earlier test, or pass another --suffix";
@@ -168,19 +176,26 @@ async fn test(
             let (_, records) = new.plan(view)?;
             batch.push(new.creation);
             batch.push(records);
+            suspects.lock().extend(suspicion.map(|reason| (clone.clone(), reason)));
             clones.push(clone);
         }
         clones.sort();
         Ok(TestedReplication { point, clones })
     });
-    Ok(Json(tested.await?))
+    let (tested, view) = (tested.await?, admin.cluster.view());
+    // A batch cannot name the volumes that it creates.
+    let suspects = std::mem::take(&mut *suspects.lock());
+    for (volume, reason) in suspects.into_iter().filter_map(|(name, it)| Some((view.volume_named(&name)?.id, it))) {
+        admin.cluster.propose(Command::Safeguard(SafeguardCommand::MarkSuspect { volume, reason })).await?;
+    }
+    Ok(Json(tested))
 }
 
 async fn guest(admin: Admin, Path(name): Path<String>, Query(query): Query<PointQuery>) -> Answer<ReplicatedGuest> {
     Ok(Json(groups::guest(&admin.cluster.view(), &name, query.point.as_deref())?))
 }
 
-pub(crate) fn tight_pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {
+fn pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {
     let known = Known::new(&facts.view, facts.reports());
     let limits: BTreeMap<_, _> = limits_in_use(&facts.view).map(|(pool, limit)| (pool.id, limit.free_bytes)).collect();
     let space = |pool: &raft_meta::Pool| {
@@ -188,15 +203,19 @@ pub(crate) fn tight_pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {
         let free_bytes = capacity.free_bytes.min(limits.get(&pool.id).copied().unwrap_or(u64::MAX));
         (pool.id, PoolSpace { usable_bytes: capacity.usable_bytes, free_bytes })
     };
-    facts.view.pools.values().map(space).filter(|(_, space)| space.is_below(TIGHT_PERCENT)).collect()
+    facts.view.pools.values().map(space).collect()
 }
 
-/// While this node leads, keeps replication from filling a pool.
-pub(crate) async fn protect_space(cluster: &dyn Cluster) {
+pub(crate) fn tight_pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {
+    pools(facts).into_iter().filter(|(_, space)| space.is_below(TIGHT_PERCENT)).collect()
+}
+
+/// While this node leads, keeps replication from filling a pool, and tells replicas of their damage.
+pub(crate) async fn supervise(cluster: &dyn Cluster) {
     let (Some(serving), mut changes) = (cluster.serving(), cluster.changes()) else {
         return std::future::pending().await;
     };
-    loop {
+    for check in 0_u64.. {
         // An idle cluster without replication sets no timer.
         while !space::has_groups(&cluster.view()) {
             if changes.changed().await.is_err() {
@@ -207,15 +226,20 @@ pub(crate) async fn protect_space(cluster: &dyn Cluster) {
         if !cluster.leads() {
             continue;
         }
-        let (mut tight, mut held) = (tight_pools(&device_facts(cluster).await), BTreeMap::new());
-        if !tight.is_empty() {
-            let facts = cluster.facts().await;
-            tight = tight_pools(&facts);
-            let known = Known::new(&facts.view, facts.reports());
-            held = facts.view.volumes.values().filter_map(|it| Some((it.id, known.space(it)?.held_bytes))).collect();
+        let mut facts = device_facts(cluster).await;
+        if check.is_multiple_of(CHECKS_PER_FULL_ONE) || !tight_pools(&facts).is_empty() {
+            facts = cluster.facts().await;
         }
-        if let Err(error) = space::protect(serving, &tight, &held).await {
-            tracing::debug!(%error, "cannot check the space of replication groups; will retry");
+        let known = Known::new(&facts.view, facts.reports());
+        let held = |volume| Some(known.space(facts.view.volume(volume)?)?.held_bytes);
+        let publish = |kind: &str, group: &str, message| {
+            let news = vec![(kind.to_owned(), group.to_owned(), message)];
+            serving.member().broadcast(Operation::News, &news);
+            cluster.events().add(cluster.env().wall_millis(), news);
+        };
+        let protected = space::protect(serving, &pools(&facts), &held, &publish).await;
+        if let Err(error) = protected.and(damage::note(serving.member(), &facts).await) {
+            tracing::debug!(%error, "cannot check the space and the damage of replication groups; will retry");
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::health::suspects;
 use raft_meta::detector::Reason;
 use raft_meta::options::Target;
-use raft_meta::{Job, MetaState, NodeState, Volume};
+use raft_meta::{Job, MetaState, NodeState, PinId, Snapshot, Volume};
 use std::collections::{BTreeSet, VecDeque};
 use xsan_api::text::exact_duration;
 use xsan_api::{Event, NodeChange};
@@ -196,9 +196,10 @@ fn volume(before: &MetaState, now: &MetaState, volume: &Volume, mut add: impl Fn
         [("snapshot_made", "created", now, before), ("snapshot_removed", "removed", before, now)]
     {
         let others: BTreeSet<u64> = without.snapshots_of(id).map(|(root, ..)| root).collect();
-        for (_, _, snapshot) in with.snapshots_of(id).filter(|(root, ..)| !others.contains(root)) {
-            let scheduled = if snapshot.is_scheduled { "scheduled " } else { "" };
-            add(kind, format!("{scheduled}snapshot {name}@{} was {what}", snapshot.name));
+        for (root, _, snapshot) in with.snapshots_of(id).filter(|(root, ..)| !others.contains(root)) {
+            if !is_routine(with, PinId { volume: id, root }, snapshot) {
+                add(kind, format!("snapshot {name}@{} was {what}", snapshot.name));
+            }
         }
     }
     if old.name != *name {
@@ -231,6 +232,13 @@ fn volume(before: &MetaState, now: &MetaState, volume: &Volume, mut add: impl Fn
             None => add("volume_served", format!("volume {name} is no longer served")),
         }
     }
+}
+
+/// The snapshots of schedules and of replication would displace all other events.
+fn is_routine(view: &MetaState, pin: PinId, snapshot: &Snapshot) -> bool {
+    snapshot.is_scheduled
+        || snapshot.name.as_str().starts_with("backup-schedule-")
+        || view.replicated(pin.volume).is_some_and(|member| member.roots.contains(&pin.root))
 }
 
 /// The new value of a property, if it has changed.

@@ -15,11 +15,13 @@ pub(crate) enum Run {
     Same(u64),
     Zeroes(u64),
     Data(u64),
+    /// The primary cannot read them.
+    Lost(u64),
 }
 
 impl Run {
     pub fn blocks(self) -> u64 {
-        let (Self::Same(blocks) | Self::Zeroes(blocks) | Self::Data(blocks)) = self;
+        let (Self::Same(blocks) | Self::Zeroes(blocks) | Self::Data(blocks) | Self::Lost(blocks)) = self;
         blocks
     }
 }

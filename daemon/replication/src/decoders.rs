@@ -2,6 +2,7 @@
 
 use crate::chunks::{CHUNK_BLOCKS, Chunk};
 use crate::invitation::Invitation;
+use crate::marks::Marks;
 use crate::protocol::{FRAME_WITHIN, Frame, Link, Offer, Request, Summary};
 use crate::records::{Group, Guest, Peer, Role};
 use crate::replica::arrange;
@@ -70,16 +71,17 @@ pub fn invitation(text: &str) -> Result<String> {
     Ok(invitation.to_string())
 }
 
-/// A record: a group, a peer or a guest, by `kind`.
+/// A record: a group, a peer, a guest or the marks of a group, by `kind`.
 pub fn record(kind: u8, bytes: &[u8]) -> Option<String> {
     fn decode<R: Record + PartialEq + Debug>(bytes: &[u8]) -> Option<R> {
         let record = postcard::from_bytes::<R>(bytes).ok()?;
         assert_eq!(postcard::from_bytes(&postcard::to_vec(&record).expect("encoded")).as_ref(), Ok(&record));
         Some(record)
     }
-    match kind % 3 {
+    match kind % 4 {
         0 => decode::<Group>(bytes).map(|group| format!("{group:?}") + &use_group(group)),
         1 => decode::<Peer>(bytes).map(|peer| format!("{peer:?}")),
-        _ => decode::<Guest>(bytes).map(|guest| format!("{guest:?}")),
+        2 => decode::<Guest>(bytes).map(|guest| format!("{guest:?}")),
+        _ => decode::<Marks>(bytes).map(|marks| format!("{marks:?}")),
     }
 }

@@ -274,16 +274,20 @@ pub fn promote(
     store::put(view, batch, name, group, site.member().time().confirmed_millis)
 }
 
+/// A snapshot, and why a volume with its content is suspect.
+pub type Source = (PinId, Option<String>);
+
 /// A recovery point, by default the newest, and its snapshots.
 pub fn point(
     view: &MetaState,
     name: &str,
     point: Option<&str>,
     now_millis: u64,
-) -> Result<(RecoveryPoint, Vec<PinId>)> {
+) -> Result<(RecoveryPoint, Vec<Source>)> {
     let group = Group::find(view, name)?;
     let point = find_point(view, name, &group, point)?;
-    Ok((crate::status::point(view, point, now_millis), point.pins.values().copied().collect()))
+    let pins = point.pins.iter().map(|(key, pin)| (*pin, group.marks.flaw(point.id, *key).suspicion()));
+    Ok((crate::status::point(view, &group, point, now_millis), pins.collect()))
 }
 
 /// The guest of a group, as it is now or in a recovery point.

@@ -2,9 +2,9 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `records`, `definitions`, `store` | what the metadata stores (docs/format/replication.md), and the batch that changes a group |
-//! | `roles`, `retention`, [`space`], [`status`] | the rules. Pure |
-//! | `invitation`, `protocol`, `chunks` | what sites send each other (docs/protocol/replication.md) |
+//! | `records`, `marks`, `definitions`, `store` | what the metadata stores (docs/format/replication.md), and the batch that changes a group |
+//! | `roles`, `retention`, [`space`], [`damage`], [`status`], [`coverage`] | the rules. Pure, except for the leader's checks |
+//! | `invitation`, `protocol`, `chunks`, `digests` | what sites send each other (docs/protocol/replication.md) |
 //! | [`peers`], [`groups`] | the administrative operations |
 //! | `site`, `replicator`, `watch`, `tasks` | this cluster's end of a connection, the polling of peers, and a host's tasks |
 //! | `source`, `replica` | the two ends of a round |
@@ -12,10 +12,14 @@
 #![forbid(unsafe_code)]
 
 mod chunks;
+pub mod coverage;
+pub mod damage;
 pub mod decoders;
 mod definitions;
+mod digests;
 pub mod groups;
 mod invitation;
+mod marks;
 pub mod peers;
 mod protocol;
 mod records;

@@ -1,10 +1,12 @@
 //! The requests between sites, and their framing (docs/protocol/replication.md). They are JSON: fields are added, never changed.
 
+use crate::marks::Report;
 use crate::records::{Guest, Key, PointId, Role, Settings};
 use crate::{Result, refused};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use xsan_api::{ApiError, Labels};
@@ -37,21 +39,28 @@ pub(crate) enum Request {
         group: u64,
         epoch: u64,
         has: Vec<PointId>,
+        /// A site sends none before feature version 26.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        report: Option<Report>,
     },
     /// Only confirms them.
     Acknowledge {
         group: u64,
         has: Vec<PointId>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        report: Option<Report>,
     },
     /// Chunks precede the reply.
     Read(Read),
+    /// Returns a [`Digest`](crate::digests::Digest) for each unit.
+    Digests(Digests),
     HandOver {
         group: u64,
         point: PointId,
     },
 }
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Read {
     pub group: u64,
     pub point: PointId,
@@ -60,6 +69,22 @@ pub(crate) struct Read {
     pub offset: u64,
     /// Bytes per second.
     pub limit: Option<u64>,
+    /// The block before which it ends. Only a read that has one accepts lost runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end: Option<u64>,
+    /// The blocks that the caller lacks, in order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only: Option<Vec<Range<u64>>>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Digests {
+    pub group: u64,
+    pub point: PointId,
+    pub volume: Key,
+    pub blocks: Vec<Range<u64>>,
+    /// The blocks of one digest.
+    pub unit: u64,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -89,6 +114,9 @@ pub(crate) struct Offer {
     pub is_last: bool,
     pub volumes: Vec<OfferedVolume>,
     pub guest: Option<Guest>,
+    /// Both sites have feature version 26, so reads can compare and skip blocks.
+    #[serde(default)]
+    pub can_compare: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -104,6 +132,8 @@ pub(crate) struct OfferedVolume {
     /// Its ack mode is `persisted`.
     #[serde(default)]
     pub is_persisted: bool,
+    #[serde(default)]
+    pub is_suspect: bool,
     pub is_restricted: bool,
     /// The grants of a restricted volume. Release 0.3.0 does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]

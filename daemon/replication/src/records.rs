@@ -1,5 +1,6 @@
 //! The records of replication (docs/format/replication.md). A changed field is a changed format.
 
+use crate::marks::Marks;
 use crate::{Result, invalid, refused};
 use raft_meta::{MetaState, PinId, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
@@ -24,8 +25,13 @@ pub(crate) trait Named: Record {
     const PREFIX: &str;
     const NOUN: &str;
 
+    /// Adds the fields that other records store.
+    fn completed(self, _view: &MetaState, _name: &str) -> Result<Self> {
+        Ok(self)
+    }
+
     fn get(view: &MetaState, name: &str) -> Result<Option<Self>> {
-        Ok(view.record(None, &format!("{}{name}", Self::PREFIX))?)
+        view.record::<Self>(None, &format!("{}{name}", Self::PREFIX))?.map(|it| it.completed(view, name)).transpose()
     }
 
     fn find(view: &MetaState, name: &str) -> Result<Self> {
@@ -36,7 +42,7 @@ pub(crate) trait Named: Record {
     fn all(view: &MetaState) -> impl Iterator<Item = (&str, Self)> {
         let records = view.records_from::<Self>(None, Self::PREFIX);
         let records = records.map_while(|(name, value)| Some((name.strip_prefix(Self::PREFIX)?, value)));
-        records.filter_map(|(name, value)| Some((name, value.ok()?)))
+        records.filter_map(|(name, value)| Some((name, value.ok()?.completed(view, name).ok()?)))
     }
 
     fn put(&self, view: &MetaState, records: &mut Transaction, name: &str) {
@@ -63,12 +69,25 @@ macro_rules! named {
 
 named!(
     Peer "peer/" "peer",
-    Group "group/" "replication group",
+    Marks "marks/" "the marks of",
     Guest "guest/" "the definition of",
     // The metadata keeps what has this prefix off the data disks.
     Former "guest/" "the former definition",
     Unfound "unfound/" "the missing guest of"
 );
+
+impl Record for Group {
+    const TABLE: Table = Table::Replication;
+}
+
+impl Named for Group {
+    const PREFIX: &str = "group/";
+    const NOUN: &str = "replication group";
+
+    fn completed(self, view: &MetaState, name: &str) -> Result<Self> {
+        Ok(Self { marks: Marks::get(view, name)?.unwrap_or_default(), ..self })
+    }
+}
 
 /// Another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -227,6 +246,9 @@ pub(crate) struct Group {
     pub fault: Option<Fault>,
     /// Its pool is too full for a round.
     pub is_suspended: bool,
+    /// A record of its own, because release 0.3.0 reads this one.
+    #[serde(skip)]
+    pub marks: Marks,
 }
 
 /// The guest of a group.
@@ -293,6 +315,7 @@ impl Group {
             seen: None,
             fault: None,
             is_suspended: false,
+            marks: Marks::default(),
         }
     }
 
@@ -302,6 +325,15 @@ impl Group {
 
     pub fn selected(&self) -> impl Iterator<Item = (Key, VolumeId)> + '_ {
         self.members.iter().filter(|(_, member)| member.is_selected).map(|(key, member)| (*key, member.volume))
+    }
+
+    /// The names of the members with these keys.
+    pub fn names(&self, view: &MetaState, keys: impl IntoIterator<Item = Key>) -> Vec<String> {
+        let name = |key| Some(volume_name(view, self.members.get(&key)?.volume)?.to_owned());
+        let mut names: Vec<_> = keys.into_iter().filter_map(name).collect();
+        names.sort();
+        names.dedup();
+        names
     }
 
     /// The points that a failover can use, the oldest first.

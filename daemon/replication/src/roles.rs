@@ -14,15 +14,31 @@ impl Group {
     pub fn confirm(&mut self, has: &[PointId]) {
         let newest = self.points.iter().rposition(|point| has.contains(&point.id));
         self.common = newest.map(|at| self.points[at].id);
+        let common_millis = newest.map(|at| self.points[at].current_millis);
+        self.marks.released.take_if(|it| !has.contains(&it.id) || common_millis >= Some(it.current_millis));
         // A late request must not release the real base, so whatever is newer than the confirmed point stays.
         let older: Vec<PointId> = self.points[..newest.unwrap_or(0)].iter().map(|point| point.id).collect();
         self.points.retain(|point| point.received_millis.is_some() || !older.contains(&point.id));
     }
 
-    /// Releases the points that this site has cut.
-    pub fn release_own_points(&mut self) {
-        self.points.retain(|point| point.received_millis.is_some());
-        self.common = self.point(self.common).map(|point| point.id);
+    /// The newest point that the peer is known to have. This site may have released its snapshots.
+    pub fn confirmed(&self) -> Option<&Point> {
+        self.marks.released.as_ref().or(self.point(self.common))
+    }
+
+    /// Releases points to free their space.
+    pub fn release(&mut self, points: &[PointId]) {
+        if self.common.is_some_and(|common| points.contains(&common)) {
+            (self.marks.released, self.common) = (self.confirmed().cloned(), None);
+        }
+        self.points.retain(|point| !points.contains(&point.id));
+    }
+
+    /// Gives up the offer, so that the next round cuts another point.
+    pub fn drop_offer(&mut self, point: PointId) {
+        if self.offer().is_some_and(|offer| offer.id == point) {
+            self.points.pop();
+        }
     }
 
     /// Handles the peer's request for the handover.

@@ -1,9 +1,10 @@
 //! What people are told about replication. Pure.
 
 use crate::Result;
-use crate::records::{Fault, Group, Named, Peer, Point, Role, Selection, Unfound, name_at, volume_name};
+use crate::marks::Flaw;
+use crate::records::{Fault, Group, Named, Peer, Point, Role, Selection, Unfound, name_at};
 use raft_meta::MetaState;
-use xsan_api::text::in_words;
+use xsan_api::text::{in_words, names};
 use xsan_api::{
     ClusterStatus, HealthCode, JobStatus, Problem, RecoveryPoint, ReplicationInfo, ReplicationRole,
     ReplicationTransfer, Severity, command,
@@ -17,14 +18,16 @@ fn seconds_since(millis: u64, now_millis: u64) -> u64 {
     now_millis.saturating_sub(millis).div_ceil(1000)
 }
 
-pub(crate) fn point(view: &MetaState, point: &Point, now_millis: u64) -> RecoveryPoint {
+pub(crate) fn point(view: &MetaState, group: &Group, point: &Point, now_millis: u64) -> RecoveryPoint {
     let name = point.name(view);
     let snapshot = point.pins.values().find_map(|pin| view.snapshot_named(pin.volume, &name)?.1.snapshot.as_ref());
     let mut volumes: Vec<_> = point.pins.values().filter_map(|pin| name_at(view, *pin)).collect();
     volumes.sort();
     let (millis, age_seconds) =
         (snapshot.map_or(0, |it| it.created_millis), seconds_since(point.current_millis, now_millis));
-    RecoveryPoint { name, millis, age_seconds, volumes }
+    let with = |test: fn(&Flaw) -> bool| group.names(view, group.marks.keys(point.id, test));
+    let (omitted, suspect, damaged) = (with(|it| it.is_omitted), with(|it| it.is_suspect), with(|it| it.is_damaged));
+    RecoveryPoint { name, millis, age_seconds, volumes, omitted, suspect, damaged }
 }
 
 /// Why a group does not proceed.
@@ -74,6 +77,38 @@ fn fault(name: &str, group: &Group, peer: Option<&Peer>) -> Option<Fault> {
     }
 }
 
+/// The advice if the pool of a replica is too full.
+pub(crate) fn make_space() -> String {
+    let shorten = command!("replication set GROUP --keep-days DAYS");
+    format!("at the replica, free space or add disks, or shorten the history with `{shorten}`")
+}
+
+/// What is wrong with the newest point of a replica. Both sites show this text.
+pub(crate) fn flaw(view: &MetaState, group: &Group) -> Option<Fault> {
+    let (marks, newest) = (&group.marks, group.intact_points(view).last().map(|point| point.id));
+    let with = |test: fn(&Flaw) -> bool| newest.into_iter().flat_map(move |point| marks.keys(point, test));
+    let named = |keys: Vec<_>| Some(group.names(view, keys)).filter(|it| !it.is_empty()).map(|it| names(&it));
+    let (message, next_step) = if !group.role.is_replica() {
+        return None;
+    } else if let Some(names) = named(with(|it| it.is_damaged).chain(marks.searches().map(|it| it.0)).collect()) {
+        (
+            format!("the replica of {names} is damaged, so the newest recovery point may not be readable"),
+            "check the disks of the replica; the primary sends the damaged blocks again by itself".to_owned(),
+        )
+    } else if let Some(names) = named(with(|it| it.is_omitted).chain(marks.omitted.keys().copied()).collect()) {
+        (format!("the pool of the replica is too full for {names}, which new recovery points lack"), make_space())
+    } else {
+        let names = named(with(|it| it.is_suspect).collect())?;
+        (
+            format!(
+                "the primary reports unreadable or suspect blocks in {names}, which may be outdated at the replica"
+            ),
+            format!("at the primary, see `xsan health` and `{}`", command!("volume lost NAME --read")),
+        )
+    };
+    Some(Fault { message, next_step: Some(next_step), is_lasting: true })
+}
+
 /// Rounds continue meanwhile, so every other fault comes first.
 fn missing_guest(view: &MetaState, name: &str, group: &Group) -> Option<Fault> {
     let Unfound(why) = Unfound::get(view, name).ok()?.filter(|_| group.role == Role::Primary)?;
@@ -89,11 +124,12 @@ fn missing_guest(view: &MetaState, name: &str, group: &Group) -> Option<Fault> {
 
 pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64) -> (ReplicationInfo, Option<Fault>) {
     let peer = Peer::get(view, &group.peer).ok().flatten();
-    let fault = fault(name, group, peer.as_ref()).or_else(|| missing_guest(view, name, group));
+    let flaw = flaw(view, group);
+    let fault = fault(name, group, peer.as_ref()).map(|fault| fault.after(flaw.as_ref()));
+    let fault = fault.or(flaw).or_else(|| missing_guest(view, name, group));
     let is_reached = peer.is_some_and(|peer| peer.is_reached);
-    let newest = if group.role.is_replica() { group.intact_points(view).last() } else { group.point(group.common) };
-    let mut volumes: Vec<_> = group.selected().filter_map(|(_, id)| Some(volume_name(view, id)?.to_owned())).collect();
-    volumes.sort();
+    let newest = if group.role.is_replica() { group.intact_points(view).last() } else { group.confirmed() };
+    let volumes = group.names(view, group.selected().map(|(key, _)| key));
     let diverged = group.members.values().filter_map(|member| view.volume(member.volume)).flat_map(|volume| {
         let names = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.name.as_str());
         names.filter(|name| name.starts_with(DIVERGED)).map(move |name| format!("{}@{name}", volume.name))
@@ -124,7 +160,7 @@ pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64)
         transfer: group.transfer.as_ref().map(|transfer| ReplicationTransfer {
             done_bytes: transfer.cursors.values().fold(0, |sum, bytes| bytes.saturating_add(sum)),
             total_bytes: transfer.total_bytes,
-            eta_seconds: transfer.eta_seconds.filter(|_| fault.is_none()),
+            eta_seconds: transfer.eta_seconds.filter(|_| group.fault.is_none()),
         }),
         error: fault.as_ref().map(|fault| fault.message.clone()),
         next_step: fault.as_ref().and_then(|fault| fault.next_step.clone()),
@@ -138,7 +174,7 @@ pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64)
 /// It does not exist.
 pub fn show(view: &MetaState, name: &str, now_millis: u64) -> Result<ReplicationInfo> {
     let group = Group::find(view, name)?;
-    let points = group.intact_points(view).map(|it| point(view, it, now_millis)).collect();
+    let points = group.intact_points(view).map(|it| point(view, &group, it, now_millis)).collect();
     Ok(ReplicationInfo { points, ..info(view, name, &group, now_millis).0 })
 }
 
@@ -167,7 +203,7 @@ pub fn add_to(status: &mut ClusterStatus, view: &MetaState, now_millis: u64) -> 
             status.jobs.push(JobStatus {
                 job: "replicate".to_owned(),
                 subject: format!("group {name} from {}", info.peer),
-                state: if fault.is_some() { "waits" } else { "runs" }.to_owned(),
+                state: if group.fault.is_some() { "waits" } else { "runs" }.to_owned(),
                 done_bytes: Some(transfer.done_bytes),
                 total_bytes: Some(transfer.total_bytes),
                 rate: None,
@@ -223,7 +259,7 @@ pub(crate) fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault
         Some(age) => format!("the newest recovery point of group {name} at {replica} is {} old", in_words(age)),
         None if group.role.is_replica() => format!("group {name} has no recovery point at {replica} yet"),
         None if fault.is_some() => format!("group {name} has no recent recovery point at {replica}"),
-        None => format!("group {name} is being copied whole, so {replica} has no recovery point, or an old one"),
+        None => format!("group {name} is being copied, and {replica} is not known to have a recovery point"),
     };
     if let Some(held) = info.held_bytes.filter(|held| *held > 0) {
         message += &format!(", and its snapshots keep {} here", format_bytes(held));

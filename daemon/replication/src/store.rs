@@ -1,8 +1,10 @@
 //! Turns a change of a group into one batch, with all that follows from it: the marks of its volumes, and the deletion of the
 //! snapshots that no point has any more.
 
+use crate::marks::Marks;
 use crate::records::{Group, Named, Role, Selection, volume_name};
 use crate::{Result, definitions, overtaken};
+use raft_meta::format::GUESTS_SINCE;
 use raft_meta::replicated::Replicated;
 use raft_meta::{
     Batch, Command, Incomplete, IncompleteCommand, Labels, MetaError, MetaState, PinId, Snapshot, SnapshotCommand,
@@ -63,6 +65,10 @@ pub(crate) fn put(view: &MetaState, batch: &mut Batch, name: &str, mut new: Grou
     for pin in pins_of(old.as_ref()).difference(&needed) {
         delete_snapshot(&after, batch, *pin, now_millis);
     }
+    new.marks = if view.version() >= GUESTS_SINCE { new.needed_marks() } else { Marks::default() };
+    if new.marks != old.as_ref().map_or_default(|old| old.marks.clone()) {
+        new.marks.put(view, &mut marks, name);
+    }
     if old.as_ref() != Some(&new) || !marks.is_empty() || batch.steps().next().is_some() {
         // Every step depends on the record, even if it stays the same.
         new.put(view, &mut marks, name);
@@ -84,6 +90,7 @@ pub(crate) fn remove(view: &MetaState, batch: &mut Batch, name: &str, group: &Gr
         point.pins.values().for_each(|pin| delete_snapshot(view, batch, *pin, now_millis));
     }
     Group::delete(view, &mut records, name);
+    Marks::delete(view, &mut records, name);
     crate::records::Guest::delete(view, &mut records, name);
     crate::records::Unfound::delete(view, &mut records, name);
     definitions::release(view, &mut records, name, &[]);

@@ -1,10 +1,13 @@
 use crate::chunks::{CHUNK_BLOCKS, Chunk, Run};
+use crate::coverage::{self, Covered};
+use crate::digests;
 use crate::invitation::Invitation;
-use crate::protocol::{Frame, Link, Read, Request, Summary};
+use crate::marks::{Alarm, Flaw, Marks, Report};
+use crate::protocol::{Frame, Link, Offer, Read, Request, Summary};
 use crate::records::{
     Fault, Group, Guest, Invited, Member, Peer, Point, Promotion, Role, Seen, Selection, Settings, Transfer,
 };
-use crate::space::{PoolSpace, largest_hold};
+use crate::space::{PoolSpace, holds, largest_hold, may_fit};
 use raft_meta::PinId;
 use raft_meta::replicated::Replicated;
 use std::time::Duration;
@@ -85,12 +88,33 @@ fn records_keep_their_bytes() {
     assert_eq!(hex(&former), "010501017800");
     assert_eq!(hex(&crate::records::Unfound("x".into())), "0178");
     assert_eq!(hex(&Replicated { group: "g".into(), is_replica: true, roots: [9].into() }), "0167010109");
+    let marks = Marks {
+        flaws: [(2, [(7, Flaw { is_suspect: true, spans: vec![1..2, 4..6], ..Flaw::default() })].into())].into(),
+        half_written: [(7, 3)].into(),
+        omitted: [(8, 4)].into(),
+        alarms: [(7, Alarm { found_millis: 5, lost_segments: 6, cursor: Some(0) })].into(),
+        report: Some(Report { point: Some(2), volumes: [7].into(), is_damaged: true, ..Report::default() }),
+        released: Some(point(2, None)),
+    };
+    let expected =
+        ["010201070001000201020406", "010703", "010804", "010705060100", "0101020107000100", "0102060001070809"];
+    assert_eq!(hex(&marks), expected.concat());
+    assert_eq!(hex(&Group { marks, ..group.clone() }), hex(&group), "release 0.3.0 reads this record");
     assert_eq!(hex(&raft_meta::Table::Replication), "21");
 }
 
 #[test]
 fn messages_keep_their_form() {
-    let read = Request::Read(Read { group: 1, point: 2, base: None, volume: 3, offset: 4096, limit: None });
+    let read = Request::Read(Read {
+        group: 1,
+        point: 2,
+        base: None,
+        volume: 3,
+        offset: 4096,
+        limit: None,
+        end: None,
+        only: None,
+    });
     let json =
         serde_json::to_string(&[read, Request::List {}, Request::HandOver { group: 1, point: 2 }]).expect("encoded");
     let read = r#"{"read":{"group":1,"point":2,"base":null,"volume":3,"offset":4096,"limit":null}}"#;
@@ -216,4 +240,100 @@ fn a_lost_connection_does_not_end_a_lasting_fault() {
     let fault = |message: &str, is_lasting| Fault { message: message.into(), next_step: None, is_lasting };
     assert_eq!(fault("no route", false).after(Some(&fault("name in use", true))), fault("no route", true));
     assert_eq!(fault("no route", false).after(Some(&fault("timeout", false))), fault("no route", false));
+}
+
+#[test]
+fn a_peer_of_release_0_3_0_sends_no_report_and_cannot_compare() {
+    let round = r#"{"round":{"group":1,"epoch":2,"has":[3]}}"#;
+    let request: Request = serde_json::from_str(round).expect("decoded");
+    assert!(matches!(request, Request::Round { report: None, .. }));
+    let offer = r#"{"point":2,"base":null,"age_millis":0,"is_last":false,"volumes":[],"guest":null}"#;
+    assert!(!serde_json::from_str::<Offer>(offer).expect("decoded").can_compare);
+}
+
+/// The points in the order in which a pool that stays short of space loses them.
+fn releases(mut group: Group, is_full: bool) -> Vec<Vec<u64>> {
+    let next = || {
+        let (_, first) = holds(&group, is_full, true);
+        group.release(&first);
+        Some(first).filter(|first| !first.is_empty())
+    };
+    std::iter::from_fn(next).collect()
+}
+
+#[test]
+fn history_is_released_first_and_the_oldest_point_last_and_a_replica_keeps_its_newest() {
+    let received = Vec::from_iter((1..=4).map(|id| point(id, Some(id))));
+    let replica = Group { points: received.clone(), common: Some(4), ..group(Role::REPLICA) };
+    assert_eq!(releases(replica.clone(), false), [vec![2, 3]]);
+    assert_eq!(releases(replica.clone(), true), [vec![2, 3], vec![1]]);
+    let primary = Group { points: [received, vec![point(5, None)]].concat(), role: Role::Primary, ..replica };
+    assert_eq!(releases(primary, true), [vec![2, 3], vec![4, 5], vec![1]]);
+    let compared = Group { points: vec![point(5, None)], ..group(Role::Primary) };
+    assert_eq!([releases(compared.clone(), false), releases(compared, true)], [vec![], vec![vec![5]]]);
+}
+
+#[test]
+fn the_last_point_with_an_omitted_volume_is_kept() {
+    let partial = |id| Point { pins: [].into(), ..point(id, Some(id)) };
+    let points = vec![point(1, Some(1)), point(2, Some(2)), partial(3), partial(4)];
+    let mut replica = Group { points, common: Some(4), keep_days: 0, ..group(Role::REPLICA) };
+    replica.marks.flaw_mut(4, 7).is_omitted = true;
+    replica.expire_points(9);
+    assert_eq!(ids(&replica), [2, 4]);
+}
+
+#[test]
+fn an_omitted_member_returns_only_if_it_has_more_space_than_before() {
+    let may_fit = |free_bytes| may_fit(PoolSpace { usable_bytes: 1000, free_bytes }, 300);
+    assert_eq!([350, 400].map(may_fit), [false, true]);
+}
+
+#[test]
+fn the_primary_knows_what_the_replica_can_read_also_after_it_has_released_that_point() {
+    let member = |volume| Member { volume: VolumeId(volume), is_selected: true, is_torn: false };
+    let mut primary = Group {
+        members: [(7, member(8)), (6, member(5))].into(),
+        points: vec![point(1, None)],
+        seen: Some(Seen { role: Role::REPLICA, epoch: 1, fault: None }),
+        ..group(Role::Primary)
+    };
+    let covered =
+        |group: &Group| coverage::of(group).map(|it| (it.is_checked, Vec::from_iter(it.volumes.into_values())));
+    assert_eq!(covered(&primary), None);
+    primary.confirm(&[1]);
+    assert_eq!(covered(&primary), Some((false, vec![Covered::Missing, Covered::Whole])));
+    let report = Report { point: Some(1), volumes: [7].into(), suspect: [7].into(), ..Report::default() };
+    primary.marks.report = Some(report.clone());
+    primary.release(&[1]);
+    primary.confirm(&[1]);
+    assert_eq!(covered(&primary), Some((true, vec![Covered::Missing, Covered::Suspect])));
+    primary.marks.report = Some(Report { is_damaged: true, ..report });
+    assert_eq!(covered(&primary), None);
+}
+
+#[test]
+fn a_flaw_covers_all_its_blocks_with_few_ranges() {
+    let (mut random, mut flaw) = (Random::new(1), Flaw::default());
+    let blocks = Vec::from_iter((0..200).map(|_| random.below(1 << 32)));
+    blocks.iter().for_each(|block| flaw.add_blocks(*block..block + 1));
+    assert!(flaw.spans.len() == 16 && flaw.spans.is_sorted_by(|one, next| one.end < next.start));
+    assert!(blocks.iter().all(|block| flaw.blocks().any(|range| range.contains(block))));
+}
+
+#[test]
+fn only_new_damage_restarts_a_search() {
+    let searched = Alarm { found_millis: 5, lost_segments: 2, cursor: None };
+    let restarts = |(millis, lost)| searched.after(millis, lost).cursor.is_some();
+    assert_eq!([(5, Some(2)), (0, None), (6, None), (5, Some(3))].map(restarts), [false, false, true, true]);
+    assert!(searched.after(5, Some(0)).after(5, Some(1)).cursor.is_some());
+}
+
+#[test]
+fn blocks_that_neither_site_can_read_differ() {
+    let (one, other, blocks) = (Some("a".to_owned()), Some("b".to_owned()), [0..1, 4..7]);
+    let ours = [one.clone(), None, one.clone(), one.clone()];
+    let theirs = [other.clone(), None, other, one];
+    assert_eq!(digests::differing(&blocks, 1, &ours, &theirs), Some(vec![0..1, 4..6]));
+    assert_eq!(digests::differing(&blocks, 1, &ours, &theirs[1..]), None);
 }

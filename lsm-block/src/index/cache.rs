@@ -16,7 +16,7 @@ use hashbrown::HashMap;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
-use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use xsan_types::{Crc32c, SegmentName};
 
 /// There is a lock for this many bytes. The number does not depend on the machine, so that simulations are reproducible.
@@ -29,6 +29,8 @@ const BYTES_PER_GHOST: usize = 8 << 10;
 const GHOST_BYTES: usize = 96;
 /// The clock of resident entries advances once in this many evictions, so that unused ones leave eventually.
 const EVICTIONS_PER_AGING: usize = 32;
+/// A [`Loan`] is returned without a pause, so it is small. Further pages stay until they are displaced.
+const LOAN_PAGES_MAX: usize = 4096;
 
 /// A page as pointers name it. Its place alone is not enough: an owner may have built a page that was never registered,
 /// and its successor assigns the same number.
@@ -357,6 +359,31 @@ impl PageCache {
         let page = Arc::new(page.to_vec());
         self.put(Kind::Tags, key, Value::Bytes(Arc::clone(&page)), Class::Recent);
         page
+    }
+}
+
+/// The pages that were loaded for a snapshot. They are evicted when it is dropped, because no checkpoint may ever replace them.
+pub(super) struct Loan {
+    cache: Arc<PageCache>,
+    keys: Mutex<Vec<PageKey>>,
+}
+
+impl Loan {
+    pub fn new(cache: &Arc<PageCache>) -> Arc<Self> {
+        Arc::new(Self { cache: Arc::clone(cache), keys: Mutex::default() })
+    }
+
+    pub fn add(&self, key: PageKey) {
+        let mut keys = self.keys.lock().expect("loan lock");
+        if keys.len() < LOAN_PAGES_MAX {
+            keys.push(key);
+        }
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.keys.get_mut().into_iter().flatten().for_each(|key| self.cache.remove(*key));
     }
 }
 

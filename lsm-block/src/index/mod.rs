@@ -77,6 +77,7 @@ pub use unwanted::Elsewhere;
 
 use crate::segment::tags::Protection;
 use crate::store::SegmentStore;
+use cache::Loan;
 use checkpoint::Built;
 use damage::Damage;
 pub(crate) use delta::Delta;
@@ -114,6 +115,8 @@ pub struct Index {
     origins: Origins,
     store: Arc<dyn SegmentStore>,
     cache: Arc<PageCache>,
+    /// Set for a snapshot.
+    loan: Option<Arc<Loan>>,
     policy: Policy,
     state: Mutex<State>,
     /// Held while the live lists of pins are read.
@@ -141,6 +144,8 @@ struct State {
     pins: Pins,
     /// What is known of the pins, by the numbers of their roots.
     counted: BTreeMap<u64, Counted>,
+    /// The pages that were loaded for each of them.
+    loans: BTreeMap<u64, Arc<Loan>>,
     ledger: Ledger,
     scanned: Scanned,
     policy: Policy,
@@ -194,11 +199,11 @@ impl Index {
     /// The index of a volume that never had a checkpoint: all holes.
     pub fn new(volume: VolumeId, store: Arc<dyn SegmentStore>, cache: Arc<PageCache>) -> Self {
         let origins = Origins::new(volume, &[]);
-        Self::of(volume, Pages { origins, store, cache, roots: Arc::default() }, &[])
+        Self::of(volume, Pages { origins, store, cache, roots: Arc::default(), loan: None }, &[])
     }
 
     /// The index of a checkpoint whose live list has these `rows`.
-    fn of(volume: VolumeId, Pages { origins, store, cache, roots }: Pages, rows: &[LiveRow]) -> Self {
+    fn of(volume: VolumeId, Pages { origins, store, cache, roots, loan }: Pages, rows: &[LiveRow]) -> Self {
         let state = Mutex::new(State {
             active: Delta::new(roots.horizon()),
             unfetched: roots.root.unfetched.clone(),
@@ -208,7 +213,7 @@ impl Index {
             ..State::default()
         });
         let (policy, counting, scanning, is_hurried) = Default::default();
-        Self { volume, origins, store, cache, policy, state, counting, scanning, is_hurried }
+        Self { volume, origins, store, cache, loan, policy, state, counting, scanning, is_hurried }
     }
 
     /// With another policy for its checkpoints.
@@ -219,6 +224,11 @@ impl Index {
         state.update_usage();
         drop(state);
         Self { policy, ..self }
+    }
+
+    /// For a snapshot: the pages that it loads leave the cache with it.
+    pub(crate) fn with_loan(self) -> Self {
+        Self { loan: Some(Loan::new(&self.cache)), ..self }
     }
 
     /// Opens a checkpoint: reads its root and live list; pages follow on demand. One of another volume is what a clone
@@ -262,7 +272,11 @@ impl Index {
     /// The trees of any checkpoint of the volume, without its live list.
     async fn open_root(&self, root: CheckpointRef) -> Result<Pages, IndexError> {
         let installed = self.pages();
-        if installed.roots.at == Some(root) { Ok(installed) } else { open_root(&self.store, &self.cache, root).await }
+        if installed.roots.at == Some(root) {
+            return Ok(installed);
+        }
+        let loan = Arc::clone(self.state().loans.entry(root.segment.number).or_insert_with(|| Loan::new(&self.cache)));
+        Ok(Pages { loan: Some(loan), ..open_root(&self.store, &self.cache, root).await? })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -276,7 +290,8 @@ impl Index {
     }
 
     fn pages_of(&self, roots: Arc<Roots>) -> Pages {
-        Pages { origins: self.origins.clone(), store: Arc::clone(&self.store), cache: Arc::clone(&self.cache), roots }
+        let (store, cache) = (Arc::clone(&self.store), Arc::clone(&self.cache));
+        Pages { origins: self.origins.clone(), store, cache, roots, loan: self.loan.clone() }
     }
 
     fn is_installed(&self, pages: &Pages) -> bool {
@@ -509,6 +524,7 @@ impl Index {
             if !pins.all().starts_with(state.pins.all()) {
                 state.segments.forget_surveys();
             }
+            state.loans.retain(|root, _| !pins.within(*root..=*root).is_empty());
             state.pins = pins;
             state.update_usage();
         }
@@ -704,7 +720,7 @@ async fn open_root(
         return Err(wrong(PageError::Misplaced));
     }
     let (origins, roots) = (Origins::new(volume, &parsed.origins), Arc::new(Roots::new(Some(root), parsed)));
-    Ok(Pages { origins, store: Arc::clone(store), cache: Arc::clone(cache), roots })
+    Ok(Pages { origins, store: Arc::clone(store), cache: Arc::clone(cache), roots, loan: None })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Pages by pointer: from the cache, else from the store; and the search inside one tree.
 
-use super::cache::{PageCache, PageKey};
+use super::cache::{Loan, PageCache, PageKey};
 use super::entry::{IndexError, PageError};
 use super::format::{Child, IndexSegment, LBA, Location, PAGE_ALIGN, Page, PageKind, PageRef, Root, Tree, ZEROES};
 use super::origins::Origins;
@@ -79,6 +79,8 @@ pub(super) struct Pages {
     pub store: Arc<dyn SegmentStore>,
     pub cache: Arc<PageCache>,
     pub roots: Arc<Roots>,
+    /// Set for a snapshot.
+    pub loan: Option<Arc<Loan>>,
 }
 
 /// Pages a reader holds on to, so that it gets on even when the cache drops them at once.
@@ -202,6 +204,7 @@ impl Pages {
         for (child, page) in wanted.iter().zip(pages) {
             let key = self.key(&child.page);
             self.cache.insert(key, Arc::clone(&page), false);
+            self.loan.iter().for_each(|loan| loan.add(key));
             held.push((key, page));
         }
         Ok(())

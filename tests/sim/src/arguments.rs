@@ -1,8 +1,8 @@
 //! The command line of `xsan-sim`. It refuses every option that would have no effect.
 
 use crate::daemons::{
-    Case, Feature, Features, LASTING, simulate_hold, simulate_images, simulate_passing_faults, simulate_site_step,
-    simulate_sites,
+    Case, Feature, Features, LASTING, simulate_hold, simulate_images, simulate_passing_faults, simulate_site_flaws,
+    simulate_site_step, simulate_sites,
 };
 use crate::{Canary, Failure, Options, Report};
 use std::time::Duration;
@@ -17,6 +17,7 @@ Modes (default: storage nodes, metadata and gateways):
   --passing        Simulate complete daemons whose data disks and system disks fail for a while
   --sites          Simulate two clusters that replicate a group and fail over
   --site-steps     Kill one of these two clusters at the step that the last three decimal digits of the seed name
+  --site-flaws     Damage one of them, take their base away, or count what rounds leave behind, as the seed says
   --images         Simulate complete daemons whose hosts are restored from images
   --liveness       Check that guests keep running under each single fault of three clusters
   --scale H V      Count the calls, bytes and memory of idling, a restart and a lost host, with H hosts
@@ -161,6 +162,7 @@ impl Arguments {
             "--passing" => self.mode = Mode::Scenario(simulate_passing_faults, "--passing"),
             "--sites" => self.mode = Mode::Scenario(simulate_sites, "--sites"),
             "--site-steps" => self.mode = Mode::Scenario(simulate_site_step, "--site-steps"),
+            "--site-flaws" => self.mode = Mode::Scenario(simulate_site_flaws, "--site-flaws"),
             "--images" => self.mode = Mode::Scenario(simulate_images, "--images"),
             "--liveness" => self.mode = Mode::Liveness,
             "--scale" => match (number(words.next())?, number(words.next())?) {

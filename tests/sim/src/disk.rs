@@ -142,6 +142,12 @@ impl HostStorage {
         self.shards().values().flat_map(|entry| &entry.extents).map(|extent| extent.bytes).sum()
     }
 
+    /// The content of a shard.
+    pub(crate) fn shard_bytes(&self, shard: &ShardEntry) -> Vec<u8> {
+        let extents = shard.extents.iter().flat_map(|it| self.held().disk.peek(it.offset, it.bytes as usize));
+        extents.skip(SHARD_HEADER_BYTES).take(shard.bytes as usize).collect()
+    }
+
     /// One bit of a shard flips, in the byte at `offset`.
     pub fn flip_bit(&self, shard: &ShardEntry, offset: u64, dice: &mut Dice) {
         let mut offset = SHARD_HEADER_BYTES as u64 + offset;

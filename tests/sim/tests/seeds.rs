@@ -108,6 +108,30 @@ fn every_recovery_point_is_a_state_of_the_group_through_faults_and_failovers() {
     assert!(report.writes > 20 && report.reads > 4, "too little happened: {report:?}");
 }
 
+fn site_flaws(case: u64) {
+    xsan_sim::daemons::simulate_site_flaws(case, Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn a_damaged_replica_is_reported_at_both_sites_and_repaired_before_a_planned_failover() {
+    site_flaws(0);
+}
+
+#[test]
+fn an_unreadable_block_of_the_primary_makes_points_suspect_until_it_is_overwritten() {
+    site_flaws(1);
+}
+
+#[test]
+fn without_a_base_only_the_blocks_that_differ_are_replicated() {
+    site_flaws(2);
+}
+
+#[test]
+fn rounds_of_replication_leave_no_events_and_no_index_pages() {
+    site_flaws(3);
+}
+
 #[test]
 fn a_failover_and_a_failback_complete_although_a_site_is_killed_in_the_middle() {
     for seed in [2_030, 6_040] {

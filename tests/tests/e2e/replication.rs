@@ -342,3 +342,30 @@ async fn cold_data_of_a_moving_guest_arrives_and_a_full_replica_resumes() {
     has_error(&west, "the group has no volumes");
     assert_eq!(has_error(&east, "no volumes")["error"], "the group has no volumes");
 }
+
+#[test]
+fn a_member_that_does_not_fit_is_omitted_until_there_is_space_and_the_history_gives_way_to_guests() {
+    let (east, west) = (Hosts::started(3), Hosts::with_devices_of(3, "128MiB"));
+    ok(&west, "volume create guest --size 1GiB");
+    io(&west, "guest", "write -P 9 0 100M").expect("written");
+    for (volume, size) in [("small", "1M"), ("big", "110M")] {
+        ok(&east, &format!("volume create {volume} --size 1GiB --label app=db"));
+        io(&east, volume, &format!("write -P 1 0 {size}")).expect("written");
+    }
+    pair(&east, &west);
+    ok(&east, "replication create db --to west --label app=db --every 1s");
+    arrives(&west, "small", "read -P 1 0 1M");
+    east.wait_for_problem(1, "REPLICATION_FAILED", &["too full for big"]);
+    assert_eq!(ok(&west, "replication show db")["points"][0]["omitted"], json!(["big"]));
+
+    ok(&west, "volume delete guest --yes --now");
+    arrives(&west, "big", "read -P 1 109M 1M");
+    for byte in 2..4 {
+        io(&east, "big", &format!("write -P {byte} 0 20M")).expect("written");
+        arrives(&west, "big", &format!("read -P {byte} 19M 1M"));
+    }
+    ok(&west, "volume create guest --size 1GiB");
+    eventually("a write that needs the space of the history", || io(&west, "guest", "write -P 9 0 55M"));
+    assert!(ok(&west, "events").to_string().contains("points_released"));
+    arrives(&west, "big", "read -P 3 0 20M");
+}

@@ -87,7 +87,7 @@ pub async fn run(admin: Admin) {
         biased;
         () = duties::follow(cluster.env(), cluster.changes(), duties) => {}
         () = expire(cluster) => {}
-        () = replication::protect_space(cluster) => {}
+        () = replication::supervise(cluster) => {}
     }
 }
 

@@ -69,7 +69,7 @@ fn follow_settings(view: &MetaState, batch: &mut Batch, offered: &OfferedVolume,
 }
 
 /// Frees the name of a member.
-fn free_name(view: &MetaState, volume: VolumeId) -> Result<Command> {
+pub(super) fn free_name(view: &MetaState, volume: VolumeId) -> Result<Command> {
     let name = format!("{:.40}-old-{}", volume_name(view, volume).unwrap_or_default(), volume.0).parse()?;
     Ok(Command::RenameVolume { volume, name })
 }
@@ -171,6 +171,7 @@ impl Runner {
             definitions::replace(view, &mut records, (&self.name, group), Some(guest), Some(offer.point))?;
         }
         batch.push(records);
+        group.marks.omitted.retain(|key, _| offer.volumes.iter().any(|offered| offered.key == *key));
         // Its own later points are in the snapshots of what has diverged.
         group.points.retain(|point| point.received_millis.is_some() || point.id == offer.point);
         (group.common, group.transfer, group.fault) = (Some(offer.point), None, None);

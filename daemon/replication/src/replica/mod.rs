@@ -1,14 +1,16 @@
 //! The runner of a replica: it pulls rounds, and carries out promotions (docs/design/replication.md#rounds).
 
 pub(crate) mod arrange;
+mod search;
+mod target;
 mod transfer;
 mod volumes;
 
 use crate::protocol::{FRAME_WITHIN, Offer, Request};
 use crate::records::{Fault, Group, Named, PointId, Promotion, volume_name};
 use crate::site::{REPLY_WITHIN, Site, chosen};
-use crate::{Result, definitions, overtaken, refused, store, watch};
-use raft_meta::{Batch, MetaState, Transaction};
+use crate::{Result, definitions, overtaken, refused, status, store, watch};
+use raft_meta::{Batch, Command, MetaState, SafeguardCommand, Transaction};
 use std::time::Duration;
 use xsan_api::command;
 use xsan_types::ErrorKind;
@@ -25,11 +27,16 @@ struct Runner {
 /// Every step can be repeated. The task is aborted when the duty ends.
 pub(crate) async fn run(site: Site, name: String, id: u64) {
     let runner = Runner { site, name, id };
+    futures::future::join(run_rounds(&runner), runner.search()).await;
+}
+
+async fn run_rounds(runner: &Runner) {
     let member = runner.site.member();
     loop {
-        let orders = || runner.group().map(|group| (group.promotion, group.settings.every_seconds)).ok();
+        let orders = || runner.group().map(|it| (it.promotion, it.settings.every_seconds, it.marks.omitted)).ok();
         let (mut changes, before) = (member.consensus.subscribe(), orders());
-        // A forced promotion must not wait for a peer that hangs, nor a new interval for the end of the old one.
+        // A forced promotion must not wait for a peer that hangs, a new interval for the end of the old one, nor an
+        // omission for a write that waits for space.
         let interrupted = async {
             while orders() == before {
                 if changes.changed().await.is_err() {
@@ -115,23 +122,32 @@ impl Runner {
     async fn pull(&self, group: &Group, takes_over: bool) -> Result<()> {
         let member = self.site.member();
         let has = |group: &Group| group.intact_points(&member.view()).map(|point| point.id).collect();
+        self.shed(|key| group.marks.omitted.contains_key(&key)).await?;
         let mut link = self.site.connect(&group.peer).await?;
-        let (asked_millis, round) =
-            (member.time().millis, Request::Round { group: self.id, epoch: group.epoch, has: has(group) });
+        let (asked_millis, report) = (member.time().millis, group.report(&member.view()));
+        let round = Request::Round { group: self.id, epoch: group.epoch, has: has(group), report };
         let offer: Offer = link.call(&round, FRAME_WITHIN).await?;
         let current_millis = asked_millis.saturating_sub(offer.age_millis);
         if !arrange::is_valid(&offer, &has(group)) {
             return Err(link.malformed("recovery point"));
         }
         self.keep_diverged(offer.base).await?;
+        self.shed(|key| offer.volumes.iter().all(|offered| offered.key != key)).await?;
         self.arrange(&offer).await?;
         if offer.base == Some(offer.point) {
             self.confirm_unchanged(&offer, current_millis).await?;
         } else {
             let group = Box::pin(self.transfer(&mut link, &offer, current_millis)).await?;
-            link.call::<()>(&Request::Acknowledge { group: self.id, has: has(&group) }, REPLY_WITHIN).await?;
+            let (has, report) = (has(&group), group.report(&member.view()));
+            link.call::<()>(&Request::Acknowledge { group: self.id, has, report }, REPLY_WITHIN).await?;
         }
         if takes_over && offer.is_last {
+            let group = self.group()?;
+            if group.marks.is_damaged(offer.point) || group.marks.keys(offer.point, |it| it.is_omitted).count() > 0 {
+                let Fault { message, next_step, .. } = status::flaw(&member.view(), &group).ok_or_else(overtaken)?;
+                let message = format!("a planned failover needs a complete and readable recovery point: {message}");
+                return Err(refused(ErrorKind::Unavailable, message, next_step.unwrap_or_default()));
+            }
             link.call::<()>(&Request::HandOver { group: self.id, point: offer.point }, REPLY_WITHIN).await?;
         }
         Ok(())
@@ -163,6 +179,8 @@ impl Runner {
             let is_torn = group.members.get(&key).is_none_or(|member| member.is_torn);
             self.restore(pin.volume, &target.name(&member.view()), is_torn).await?;
         }
+        // Guests may need that space, but a failure must not stop the promotion.
+        let _ = self.shed(|key| !target.pins.contains_key(&key)).await;
         let promoted = self.update(|view, group, batch| {
             let is_current = group.promotion == Some(Promotion::Decided { point, epoch });
             if !is_current || target.pins.values().any(|pin| volume_name(view, pin.volume).is_none()) {
@@ -177,6 +195,9 @@ impl Runner {
                 group
                     .members
                     .insert(key, crate::records::Member { volume: pin.volume, is_selected: true, is_torn: false });
+                if let Some(reason) = group.marks.flaw(point, key).suspicion() {
+                    batch.push(Command::Safeguard(SafeguardCommand::MarkSuspect { volume: pin.volume, reason }));
+                }
             }
             group.become_primary(epoch);
             Ok(())

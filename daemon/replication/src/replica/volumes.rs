@@ -1,7 +1,7 @@
 //! Takes, snapshots and rolls back the volumes of a replica, so that no former runner can interfere.
 
 use super::Runner;
-use crate::records::{PointId, volume_name};
+use crate::records::{Key, PointId, volume_name};
 use crate::site::key_of;
 use crate::status::DIVERGED;
 use crate::store::name_pins;
@@ -58,6 +58,38 @@ impl Runner {
         let in_use = |clients| ClusterError::RollbackInUse { name: record.name.to_string(), clients };
         serving.run_if_unused(record, in_use, Box::pin(rollback)).await?;
         self.open(volume).await
+    }
+
+    /// Frees what transfers have written to these members: each returns to its newest snapshot, or is emptied.
+    pub(super) async fn shed(&self, is_unwanted: impl Fn(Key) -> bool) -> Result<()> {
+        let group = self.group()?;
+        for &key in group.marks.half_written.keys().filter(|key| is_unwanted(**key)) {
+            self.keep_diverged(group.common).await?;
+            let volume = group.members.get(&key).ok_or_else(overtaken)?.volume;
+            let forgotten = self.update(|_, group, _| {
+                group.transfer.iter_mut().for_each(|transfer| _ = transfer.cursors.remove(&key));
+                Ok(())
+            });
+            forgotten.await?;
+            let newest = self.site.member().view().snapshots_of(volume).last().map(|(.., it)| it.name.to_string());
+            let attached = match &newest {
+                Some(snapshot) => self.restore(volume, snapshot, true).await?,
+                None => {
+                    let attached = self.open(volume).await?;
+                    attached.volume.zero(0, attached.volume.size(), true).await?;
+                    attached
+                }
+            };
+            // The leader must see the free space before it gives up anything else.
+            attached.volume.checkpoint().await?;
+            let shed = self.update(|_, group, _| {
+                group.marks.half_written.remove(&key);
+                group.members.entry(key).and_modify(|member| member.is_torn = newest.is_none());
+                Ok(())
+            });
+            shed.await?;
+        }
+        Ok(())
     }
 
     /// Snapshots the volumes if they may have writes of guests, unless they equal the point `base`.

@@ -7,7 +7,8 @@ use crate::protocol::{Frame, Link, Request, Summary};
 use crate::records::{Group, Named, Peer};
 use crate::site::{REPLY_WITHIN, Site, pair_again};
 use crate::store::update;
-use crate::{Result, invalid, overtaken, peers, refused};
+use crate::{Result, invalid, overtaken, peers, refused, status};
+use raft_meta::MetaState;
 use serde::Serialize;
 use serde_json::Value;
 use std::time::Duration;
@@ -57,14 +58,22 @@ async fn answer(
     match request {
         Request::Pair { secret, addresses } => peers::pair(site, key, &secret, &addresses).await.map(json),
         _ if peer.is_none() => invalid("it does not know the key of this cluster", &pair_again("the other one")),
-        Request::List {} => Ok(json(groups().map(|(name, group)| summary(name, group)).collect::<Vec<_>>())),
-        Request::Round { group, epoch, has } => round::run(site, find(group)?.0, group, epoch, &has).await.map(json),
-        Request::Acknowledge { group: id, has } => {
-            round::confirm(site, find(id)?.0, id, &has).await.map(|_| Value::Null)
+        Request::List {} => Ok(json(groups().map(|(name, group)| summary(&view, name, group)).collect::<Vec<_>>())),
+        Request::Round { group: id, epoch, has, report } => {
+            round::run(site, find(id)?.0, id, epoch, &has, report.as_ref()).await.map(json)
+        }
+        Request::Acknowledge { group: id, has, report } => {
+            round::confirm(site, find(id)?.0, id, &has, report.as_ref()).await.map(|_| Value::Null)
         }
         Request::Read(read) => {
-            let (_, group) = find(read.group)?;
-            scan::send(site, &view, &group, read, link, opened).await.map(json)
+            let (name, group) = find(read.group)?;
+            let sent = scan::send(site, &view, &group, &read, link, opened).await;
+            round::unless_unreadable(site, name, read.point, sent).await.map(json)
+        }
+        Request::Digests(request) => {
+            let (name, group) = find(request.group)?;
+            let digests = scan::digests(site, &view, &group, &request, opened).await;
+            round::unless_unreadable(site, name, request.point, digests).await.map(json)
         }
         Request::HandOver { group: id, point } => {
             let handed = update(
@@ -77,7 +86,8 @@ async fn answer(
     }
 }
 
-fn summary(name: &str, Group { id, role, epoch, settings, fault, .. }: Group) -> Summary {
-    let fault = fault.filter(|fault| fault.is_lasting).map(|fault| fault.message);
+fn summary(view: &MetaState, name: &str, group: Group) -> Summary {
+    let (flaw, Group { id, role, epoch, settings, fault, .. }) = (status::flaw(view, &group), group);
+    let fault = fault.filter(|fault| fault.is_lasting).or(flaw).map(|fault| fault.message);
     Summary { id, name: name.to_owned(), role, epoch, settings, fault }
 }

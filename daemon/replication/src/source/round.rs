@@ -1,12 +1,14 @@
 //! The primary's part of a round (docs/design/replication.md#rounds).
 
 use crate::groups::{Selected, select};
+use crate::marks::{Flaw, Flaws, Report};
 use crate::protocol::{Offer, OfferedVolume};
-use crate::records::{Fault, Group, Named, Point, PointId, Role, volume_name};
+use crate::records::{Fault, Group, Named, Point, PointId, Role, VOLUMES_MAX, volume_name};
 use crate::site::Site;
 use crate::store::{name_pins, update};
 use crate::{Result, definitions, invalid, overtaken, refused};
 use futures::future::try_join_all;
+use raft_meta::format::GUESTS_SINCE;
 use raft_meta::{AckPolicy, MetaState, PinId};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,13 +20,21 @@ use xsan_types::{ErrorKind, VolumeId};
 /// After the cleaner has moved the data of a large volume, a comparison can take longer than any request may. A new point does not.
 const COMPARE_FOR: Duration = Duration::from_secs(25);
 
-pub(super) async fn confirm(site: &Site, name: &str, id: u64, has: &[PointId]) -> Result<Group> {
+pub(super) async fn confirm(
+    site: &Site,
+    name: &str,
+    id: u64,
+    has: &[PointId],
+    report: Option<&Report>,
+) -> Result<Group> {
+    let report = report.filter(|it| it.volumes.len().max(it.suspect.len()) <= VOLUMES_MAX);
     let confirmed = update(site.member(), name, |view, group, _| {
         if group.id != id || group.role.is_replica() {
             let next_step = format!("run `{}` at one of the sites", command!("replication promote {}", name));
             return Err(refused(ErrorKind::Unavailable, "it is not the primary either", &next_step));
         }
         group.confirm(has);
+        group.marks.report = report.cloned();
         while group.offer().is_some_and(|offer| !offer.is_intact(view)) {
             group.points.pop();
         }
@@ -33,17 +43,59 @@ pub(super) async fn confirm(site: &Site, name: &str, id: u64, has: &[PointId]) -
     confirmed.await
 }
 
-pub(super) async fn run(site: &Site, name: &str, id: u64, epoch: u64, has: &[PointId]) -> Result<Offer> {
+/// The peer must not be able to pause guests more often than they have agreed to.
+fn is_recent(group: &Group, point: &Point, now_millis: u64) -> bool {
+    let half_interval_millis = u64::from(group.settings.every_seconds) * 500;
+    group.role == Role::Primary && point.current_millis.abs_diff(now_millis) < half_interval_millis
+}
+
+async fn selection(site: &Site, name: &str, group: &Group) -> Result<Selected> {
+    match group.role {
+        Role::Primary => select(site, name, group).await,
+        _ => Ok(Selected::members(&site.member().view(), group)),
+    }
+}
+
+/// Gives up an offer that cannot complete.
+async fn drop_offer(site: &Site, name: &str, point: PointId) -> Result<Group> {
+    let dropped = update(site.member(), name, |_, group, _| {
+        if group.point(Some(point)).is_some_and(|offer| !is_recent(group, offer, site.member().time().millis)) {
+            group.drop_offer(point);
+        }
+        Ok(())
+    });
+    dropped.await
+}
+
+/// Passes on the result of reading a point. Another attempt would meet the same damage, but another point may not.
+pub(super) async fn unless_unreadable<T>(site: &Site, name: &str, point: PointId, read: Result<T>) -> Result<T> {
+    if read.as_ref().is_err_and(|error| error.kind() == ErrorKind::Corrupt) {
+        drop_offer(site, name, point).await?;
+    }
+    read
+}
+
+pub(super) async fn run(
+    site: &Site,
+    name: &str,
+    id: u64,
+    epoch: u64,
+    has: &[PointId],
+    report: Option<&Report>,
+) -> Result<Offer> {
     let began_millis = site.member().time().millis;
     if Group::find(&site.member().view(), name)?.epoch < epoch {
         return invalid("its role is older than that of this site", "see `xsan health`");
     }
-    let mut group = confirm(site, name, id, has).await?;
-    // The peer must not be able to pause guests more often than they have agreed to.
-    let is_recent = group.point(group.common).is_some_and(|point| {
-        point.current_millis.abs_diff(began_millis) < u64::from(group.settings.every_seconds) * 500
-    });
-    if group.offer().is_none() && !(is_recent && group.role == Role::Primary) {
+    let mut group = confirm(site, name, id, has, report).await?;
+    // An operator removes the volume that blocks the offer.
+    if let Some(offer) = group.offer()
+        && let Ok(selected) = selection(site, name, &group).await
+        && offer.pins.values().any(|pin| !selected.volumes.contains(&pin.volume))
+    {
+        group = drop_offer(site, name, offer.id).await?;
+    }
+    if group.offer().is_none() && !group.point(group.common).is_some_and(|it| is_recent(&group, it, began_millis)) {
         let advanced = until_named(|| advance(site, name, &group, began_millis)).await.map_err(ApiError::from);
         if let Err(error) = &advanced {
             record_fault(site, name, &group, ClusterError::from(error.clone()).into()).await;
@@ -67,10 +119,7 @@ async fn record_fault(site: &Site, name: &str, before: &Group, fault: Fault) {
 /// Makes the newest point equal to the volumes: by cutting a new one, or by finding that it still is.
 async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> Result<Group> {
     let (member, serving) = (site.member(), &site.serving);
-    let selected = match before.role {
-        Role::Primary => select(site, name, before).await?,
-        _ => Selected::members(&member.view(), before),
-    };
+    let selected = selection(site, name, before).await?;
     let view = member.view();
     let names: Vec<String> =
         selected.volumes.iter().filter_map(|id| Some(volume_name(&view, *id)?.to_owned())).collect();
@@ -79,7 +128,9 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
     }
     let pins: Option<Vec<PinId>> = match before.point(before.common) {
         Some(common)
-            if selected.has_definition_of(&view, name, common)?
+            if !before.marks.report.as_ref().is_some_and(|report| report.wants_point)
+                && before.marks.flaws.get(&common.id).cloned().unwrap_or_default() == suspects(&view, common)
+                && selected.has_definition_of(&view, name, common)?
                 && is_unchanged(site, &view, common, &selected.volumes).await? =>
         {
             None
@@ -109,7 +160,9 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
                 let pin_of = |(key, volume)| Some((key, *pins.iter().find(|pin| pin.volume == volume)?));
                 let keyed = group.selected().map(pin_of).collect::<Option<_>>().ok_or_else(overtaken)?;
                 batch.push(name_pins(view, pins.clone(), "point-", began_millis)?);
-                group.points.push(Point { id, current_millis: 0, received_millis: None, pins: keyed });
+                let point = Point { id, current_millis: 0, received_millis: None, pins: keyed };
+                group.marks.flaws.insert(id, suspects(view, &point));
+                group.points.push(point);
                 group.points.last_mut()
             }
         };
@@ -121,6 +174,12 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
         Ok(())
     });
     advanced.await
+}
+
+/// The flaws of a point that is cut now.
+fn suspects(view: &MetaState, point: &Point) -> Flaws {
+    let suspects = point.pins.iter().filter(|(_, pin)| view.suspicion(pin.volume).is_some());
+    suspects.map(|(key, _)| (*key, Flaw { is_suspect: true, ..Flaw::default() })).collect()
 }
 
 async fn is_unchanged(site: &Site, view: &MetaState, point: &Point, volumes: &BTreeSet<VolumeId>) -> Result<bool> {
@@ -144,7 +203,11 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
             key,
             name: volume_name(view, pin.volume)?.to_owned(),
             size: record.size,
-            has_base: base.is_some_and(|base| base.snapshot(view, key, pin.volume).is_some()),
+            // A base that this site has received with gaps differs from the peer's.
+            has_base: base.is_some_and(|base| {
+                base.snapshot(view, key, pin.volume).is_some() && group.marks.flaw(base.id, key).spans.is_empty()
+            }),
+            is_suspect: group.marks.flaw(point.id, key).is_suspect,
             is_encrypted: view.encrypts(pin.volume),
             is_shared: Some(view.is_shared(pin.volume)),
             is_persisted: view.volume(pin.volume)?.ack == AckPolicy::Persisted,
@@ -160,5 +223,6 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
         is_last: group.role == Role::Demoted { last: Some(point.id) },
         volumes: point.pins.iter().map(volume).collect::<Option<_>>().ok_or_else(overtaken)?,
         guest: definitions::of_point(view, name, point.id)?,
+        can_compare: group.marks.report.is_some() && view.version() >= GUESTS_SINCE,
     })
 }

@@ -47,7 +47,7 @@ impl Snapshot {
         let (reader, VolumeConfig { store, cache, .. }) = (SegmentReader::for_checkpoint(&config), &config);
         let open =
             || Index::open_with(pinned.segment.volume, Arc::clone(store), Arc::clone(cache), pinned, is_readable);
-        let index = with_retries(&config, open).await?;
+        let index = with_retries(&config, open).await?.with_loan();
         let cipher = config.cipher(index.is_encrypted());
         Ok(Arc::new(Self { config, reader, index, cipher, size }))
     }

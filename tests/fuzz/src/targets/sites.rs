@@ -98,7 +98,7 @@ fn record(dice: &mut Dice) -> Vec<u8> {
     let group = "0001016202000101016c3c016307050107080100010206010301070809010201040103010301020107010900\
         0101020401010103010001016d000100";
     let peer = format!("0101{}01016101{}050101010301040101016d0001", "01".repeat(32), "02".repeat(32));
-    let digits = dice.pick(&[group, group, &peer, "02017801017607"]);
+    let digits = dice.pick(&[group, group, &peer, "02017801017607", "0301020107000100010102000000000000"]);
     (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).expect("digits")).collect()
 }
 

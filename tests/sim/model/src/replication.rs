@@ -4,6 +4,9 @@
 //! is named by its version. Operators demote and promote at any time; one site can be recovered with its first role. Progress: from
 //! every state, the sites and the advice of health lead to one primary whose replica has its content, without force unless
 //! there was force or a recovery before.
+//!
+//! With faults, a transfer skips blocks or omits a volume, a replica finds damage, an offer cannot complete, or points are released.
+//! A point that its site does not mark as flawed must equal the primary's, and the replica must get such a point once faults stop.
 
 use crate::check::{Model, Steps};
 use crate::rules::{Ruled, Rules, read_words, rules};
@@ -19,6 +22,12 @@ rules! {
         KeepDiverged = "keep-diverged", "a former primary snapshots its content before it changes it";
         HoldCommon = "hold-common", "a primary holds the confirmed point until a newer one is confirmed";
         CompareEpochs = "compare-epochs", "a replica does not follow a lower epoch";
+        CompareFlaws = "compare-flaws", "what is flawed in the replica's base is compared";
+        NoFlawedBase = "no-flawed-base", "a point that the primary has received with flaws is no base";
+        CutOnRequest = "cut-on-request", "a flawed point is followed by a new one, even if nothing has changed";
+        WaitForWhole = "wait-for-whole", "a planned promotion waits for a point without damage or omission";
+        DropOffer = "drop-offer", "an offer that cannot complete is dropped";
+        KeepNewest = "keep-newest", "a replica releases neither its newest point nor its base";
     }
 }
 
@@ -61,6 +70,13 @@ struct Site {
     is_dirty: bool,
     /// A set of versions. History does not expire.
     received: u16,
+    /// The set of the points that differ from the primary's or cannot be read, and the set of those that are marked so.
+    wrong: u16,
+    flawed: u16,
+    /// The newest point is damaged, or lacks a volume.
+    wants_point: bool,
+    /// An offer that cannot be sent.
+    stuck: Option<Version>,
     common: Option<Version>,
     offered: Option<Version>,
     is_promoting: bool,
@@ -80,8 +96,14 @@ struct Site {
 pub struct State {
     sites: [Site; 2],
     newest: Version,
+    /// The version of the last write. Later ones are other names of its content.
+    written: Version,
+    writes: u8,
     /// The operators' demotions and promotions.
     commands: u8,
+    faults: u8,
+    /// A base was given up, so that a comparison is expected.
+    has_lost_base: bool,
     is_forced: bool,
     is_recovered: bool,
     /// Roles that a frozen host of A has read.
@@ -94,6 +116,7 @@ pub struct Replication {
     rules: Rules<ReplicationRule>,
     writes: u8,
     commands: u8,
+    faults: u8,
     may_force: bool,
     may_recover: bool,
     may_be_late: bool,
@@ -102,7 +125,7 @@ pub struct Replication {
 impl Ruled for Replication {
     type Rule = ReplicationRule;
     const NAME: &'static str = "replication";
-    const WORDS: &'static str = "w=WRITES c=COMMANDS force recover late";
+    const WORDS: &'static str = "w=WRITES c=COMMANDS f=FAULTS force recover late";
     const NEEDED: &'static [(ReplicationRule, &'static str)] = &[
         (ReplicationRule::CutAfterDemotion, "w=1 c=2"),
         (ReplicationRule::NameLastPoint, "w=1 c=4"),
@@ -112,15 +135,22 @@ impl Ruled for Replication {
         (ReplicationRule::KeepDiverged, "w=2 c=2 force"),
         (ReplicationRule::HoldCommon, "w=2 c=0"),
         (ReplicationRule::CompareEpochs, "w=0 c=2 recover"),
+        (ReplicationRule::CompareFlaws, "w=1 c=0 f=2"),
+        (ReplicationRule::NoFlawedBase, "w=1 c=2 f=1"),
+        (ReplicationRule::CutOnRequest, "w=1 c=0 f=2"),
+        (ReplicationRule::WaitForWhole, "w=1 c=2 f=1"),
+        (ReplicationRule::DropOffer, "w=1 c=0 f=2"),
+        (ReplicationRule::KeepNewest, "w=1 c=0 f=2"),
     ];
 
     fn build(words: &[&str], rules: Rules<ReplicationRule>) -> Result<Self, String> {
         let mut model =
-            Self { rules, writes: 1, commands: 2, may_force: false, may_recover: false, may_be_late: false };
+            Self { rules, writes: 1, commands: 2, faults: 0, may_force: false, may_recover: false, may_be_late: false };
         read_words(words, |name, number| {
             match name {
-                "w" if number < TORN => model.writes = number,
+                "w" if number < 4 => model.writes = number,
                 "c" => model.commands = number,
+                "f" if number < 4 => model.faults = number,
                 "force" => model.may_force = true,
                 "late" => model.may_be_late = true,
                 "recover" => model.may_recover = true,
@@ -139,7 +169,15 @@ impl Site {
 
     fn become_primary(&mut self, epoch: u8) {
         (self.role, self.epoch, self.is_dirty, self.is_promoting) = (Role::Primary, epoch, true, false);
-        self.transfer = None;
+        (self.transfer, self.wants_point) = (None, false);
+    }
+
+    fn is_flawed(&self, point: Option<Version>) -> bool {
+        is_in(self.flawed, point)
+    }
+
+    fn add_flaw(&mut self, point: Version) {
+        (self.wrong, self.flawed) = (self.wrong | 1 << point, self.flawed | 1 << point);
     }
 }
 
@@ -156,6 +194,18 @@ const SYSTEM: [(&str, Action); 8] = [
     ("completes the point", Replication::complete),
     ("delivers its request for the handover", Replication::hand_over),
 ];
+
+const FAULTS: [(&str, Action); 5] = [
+    ("completes the point, without blocks that the primary cannot read", Replication::skip),
+    ("completes the point, without a volume that does not fit", Replication::omit),
+    ("finds damage", Replication::damage),
+    ("cannot send its offer", Replication::block),
+    ("releases points", Replication::release),
+];
+
+fn is_in(set: u16, point: Option<Version>) -> bool {
+    point.is_some_and(|point| set >> point & 1 == 1)
+}
 
 fn require(holds: bool) -> Option<()> {
     holds.then_some(())
@@ -193,7 +243,7 @@ impl Replication {
             {
                 self.overwrite(state, at, point, Some(point));
                 state.sites[at].become_primary(epoch);
-                if point != state.newest && !state.is_forced && !state.is_recovered {
+                if point < state.written && !state.is_forced && !state.is_recovered {
                     state.broken = Some("a planned failover has lost a write");
                 }
                 return Some(());
@@ -208,9 +258,18 @@ impl Replication {
     }
 
     fn cut(&self, state: &mut State, at: usize) -> Option<()> {
-        let own = &mut state.sites[at];
+        let (newest, (own, peer)) = (state.newest, both(state, at));
+        require(!own.role.is_replica() && own.offered.is_none() && newest + 1 < TORN)?;
+        let is_requested = peer.wants_point && peer.common == Some(own.content);
+        let is_flawed = own.is_flawed(Some(own.content)) && self.rules.hold(ReplicationRule::NoFlawedBase);
+        // A new point with the same content needs another name.
+        let renames = is_requested && self.rules.hold(ReplicationRule::CutOnRequest)
+            || is_flawed
+            || own.stuck == Some(own.content);
+        own.content = if renames { newest + 1 } else { own.content };
         own.cut = Some((own.content, own.role, own.epoch));
-        require(!own.role.is_replica() && own.offered.is_none())
+        state.newest += u8::from(renames);
+        Some(())
     }
 
     fn record(&self, state: &mut State, at: usize) -> Option<()> {
@@ -229,7 +288,7 @@ impl Replication {
     }
 
     fn round(&self, state: &mut State, at: usize) -> Option<()> {
-        let is_recovered = state.is_recovered;
+        let is_excused = state.is_recovered || state.has_lost_base;
         let (own, peer) = both(state, at);
         let is_outdated = peer.epoch < own.epoch;
         require(
@@ -240,12 +299,16 @@ impl Replication {
         if let Some(confirmed) = peer.offered.take_if(|point| own.has(*point)) {
             peer.common = Some(confirmed);
         }
+        if peer.offered.is_some() && peer.offered == peer.stuck {
+            peer.offered.take_if(|_| self.rules.hold(ReplicationRule::DropOffer));
+            return Some(());
+        }
         let base = peer.common.filter(|point| own.has(*point));
         let Some(point) = peer.offered.or(peer.common) else { return Some(()) };
         own.transfer = Some(Offer { point, base, is_last: peer.role == Role::Demoted { last: Some(point) } });
         if is_outdated {
             state.broken = Some("a replica follows an outdated primary");
-        } else if base.is_none() && own.common.is_some() && !is_recovered {
+        } else if base.is_none() && own.common.is_some() && !is_excused {
             state.broken = Some("everything is sent again");
         }
         Some(())
@@ -271,15 +334,68 @@ impl Replication {
     }
 
     fn complete(&self, state: &mut State, at: usize) -> Option<()> {
-        let own = &mut state.sites[at];
+        let (own, peer) = both(state, at);
         let Offer { point, base, is_last } = own.transfer.take()?;
         if base != Some(point) {
             require(own.content == TORN)?;
-            own.content = point;
+            // Only the difference is sent, so what is wrong in either base stays, unless it is compared.
+            let stays = |site: &Site, rule| is_in(site.wrong, base) && !(site.is_flawed(base) && self.rules.hold(rule));
+            let is_wrong = stays(own, ReplicationRule::CompareFlaws) || stays(peer, ReplicationRule::NoFlawedBase);
+            own.wrong |= u16::from(is_wrong) << point;
+            (own.content, own.wants_point) = (point, false);
         }
         (own.received, own.common, own.offered) = (own.received | 1 << point, Some(point), None);
-        if is_last && own.is_promoting {
+        if is_last && own.is_promoting && !(own.wants_point && self.rules.hold(ReplicationRule::WaitForWhole)) {
             own.handover = Some(point);
+            if own.wants_point {
+                state.broken = Some("a planned failover adopts a point that is known to be damaged or incomplete");
+            }
+        }
+        Some(())
+    }
+
+    fn skip(&self, state: &mut State, at: usize) -> Option<()> {
+        let Offer { point, .. } = state.sites[at].transfer.filter(|offer| offer.base != Some(offer.point))?;
+        self.complete(state, at)?;
+        state.sites[at].add_flaw(point);
+        Some(())
+    }
+
+    fn omit(&self, state: &mut State, at: usize) -> Option<()> {
+        let handover = state.sites[at].handover;
+        self.skip(state, at)?;
+        (state.sites[at].wants_point, state.sites[at].handover) = (true, handover);
+        Some(())
+    }
+
+    fn damage(&self, state: &mut State, at: usize) -> Option<()> {
+        let own = &mut state.sites[at];
+        own.add_flaw(own.common.filter(|_| own.role.is_replica())?);
+        own.wants_point = true;
+        Some(())
+    }
+
+    fn block(&self, state: &mut State, at: usize) -> Option<()> {
+        let own = &mut state.sites[at];
+        own.stuck = Some(own.offered.filter(|_| !own.role.is_replica())?);
+        state.has_lost_base = true;
+        Some(())
+    }
+
+    fn release(&self, state: &mut State, at: usize) -> Option<()> {
+        let own = &mut state.sites[at];
+        match own.role {
+            Role::Primary => (own.received, own.common, own.offered, state.has_lost_base) = (0, None, None, true),
+            Role::Demoted { .. } => return None,
+            Role::Replica { .. } if self.rules.hold(ReplicationRule::KeepNewest) => {
+                let needed = [own.common, own.transfer.and_then(|offer| offer.base)];
+                own.received &= needed.into_iter().flatten().fold(0, |set, point| set | 1 << point);
+                // The primary may have dropped the offer that is now the only point.
+                state.has_lost_base = true;
+            }
+            Role::Replica { .. } => {
+                state.broken = own.common.map(|_| "a replica has given up its last point").or(state.broken);
+            }
         }
         Some(())
     }
@@ -345,7 +461,7 @@ impl Replication {
             let is_excused = state.is_forced || state.is_recovered;
             match primary.map(|at| (at, if at == 0 { (one, other) } else { (other, one) })) {
                 Some((_, (primary, replica)))
-                    if replica.role.is_replica() && replica.common == Some(primary.content) =>
+                    if replica.role.is_replica() && replica.common == Some(primary.content) && !replica.wants_point =>
                 {
                     return true;
                 }
@@ -364,6 +480,10 @@ const FIRST: Site = Site {
     content: 0,
     is_dirty: true,
     received: 0,
+    wrong: 0,
+    flawed: 0,
+    wants_point: false,
+    stuck: None,
     common: None,
     offered: None,
     is_promoting: false,
@@ -379,7 +499,19 @@ impl Model for Replication {
 
     fn initial(&self) -> State {
         let sites = [FIRST, Site { role: REPLICA, is_dirty: false, ..FIRST }];
-        State { sites, newest: 0, commands: 0, is_forced: false, is_recovered: false, late: None, broken: None }
+        State {
+            sites,
+            newest: 0,
+            written: 0,
+            writes: 0,
+            commands: 0,
+            faults: 0,
+            has_lost_base: false,
+            is_forced: false,
+            is_recovered: false,
+            late: None,
+            broken: None,
+        }
     }
 
     fn successors(&self, state: &State, steps: &mut Steps<State>) {
@@ -393,9 +525,15 @@ impl Model for Replication {
                     steps.add(next, || format!("{name} {what}"));
                 }
             }
-            if state.sites[at].role == Role::Primary && state.newest < self.writes {
-                let mut next = State { newest: state.newest + 1, ..*state };
-                next.sites[at].content = next.newest;
+            for (what, action) in FAULTS.iter().filter(|_| state.faults < self.faults) {
+                let mut next = State { faults: state.faults + 1, ..*state };
+                if action(self, &mut next, at).is_some() {
+                    steps.add_failure(next, || format!("{name} {what}"));
+                }
+            }
+            if state.sites[at].role == Role::Primary && state.writes < self.writes {
+                let mut next = State { newest: state.newest + 1, writes: state.writes + 1, ..*state };
+                (next.sites[at].content, next.written) = (next.newest, next.newest);
                 steps.add(next, || format!("a guest of {name} writes"));
             }
         }
@@ -418,6 +556,8 @@ impl Model for Replication {
         let has_two =
             state.sites.iter().all(|site| site.role == Role::Primary) && !state.is_forced && !state.is_recovered;
         let broken = state.broken.or(has_two.then_some("there are two primaries without force"));
+        let has_wrong = state.sites.iter().any(|site| site.wrong & !site.flawed != 0);
+        let broken = broken.or(has_wrong.then_some("a point without a flaw differs from the primary's"));
         broken.or_else(|| (!self.settles(*state)).then_some("the group is stuck"))
     }
 }

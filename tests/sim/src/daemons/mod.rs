@@ -54,7 +54,7 @@ pub use liveness::{Case, LASTING, Longest, simulate_liveness};
 pub use notifications::simulate_notifications;
 pub use passing::simulate_passing_faults;
 pub use scale::{Cost, simulate_scale};
-pub use sites::{simulate_site_step, simulate_sites};
+pub use sites::{simulate_site_flaws, simulate_site_step, simulate_sites};
 pub use stalls::simulate_stalled_disk;
 pub use traffic::{Count, Purpose};
 pub use upgrade::simulate_hold;

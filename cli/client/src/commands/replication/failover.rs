@@ -42,6 +42,7 @@ pub(super) async fn test(
     let (clones, time) = (tested.clones.join(", "), time_of(tested.point.millis));
     let mut text =
         format!("created {clones} as of {time}; after the test, run `{}` for each", command!("volume delete NAME"));
+    text.extend(tested.point.flaws_in_text().map(|flaws| format!("\nthe recovery point is flawed ({flaws})")));
     if client.replicated_guest(name).query(&PointQuery { point: Some(tested.point.name.clone()) }).await.is_ok() {
         let definition = command!("replication definition {} --point {} --suffix {}", name, tested.point.name, suffix);
         text += &format!("\n`{definition}` prints their guest");
@@ -77,8 +78,9 @@ fn consequence(group: &ReplicationInfo, wanted: Option<&str>) -> Option<String> 
         Some(ReplicationRole::Primary) => format!("Site {peer} was reached seconds ago, and is still the primary."),
         _ => format!("Make sure that its guests no longer run at {peer}."),
     };
+    let flaws = point.flaws_in_text().map_or_default(|flaws| format!("; {flaws}"));
     Some(format!(
-        "Group {name} will have the data of {} ({}), which is up to {} old. {rival}",
+        "Group {name} will have the data of {} ({}{flaws}), which is up to {} old. {rival}",
         time_of(point.millis),
         point.volumes.join(", "),
         in_words(point.age_seconds)

@@ -27,7 +27,7 @@ const POINTS: &[Column<RecoveryPoint>] = &[
     text("recovery point", |it| it.name.clone()),
     text("time", |it| time_of(it.millis)),
     number("age", |it| in_words(it.age_seconds)),
-    text("volumes", |it| it.volumes.join(", ")),
+    text("volumes", |it| it.volumes.join(", ") + &it.flaws_in_text().map_or_default(|flaws| format!(" ({flaws})"))),
 ];
 
 pub(super) fn group(group: &ReplicationInfo) {

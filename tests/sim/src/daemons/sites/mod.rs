@@ -1,8 +1,10 @@
 //! Two clusters replicate a group, while their daemons are killed and their link is cut, also during failovers
 //! (docs/design/replication.md). Every recovery point must be a state that the group has had.
 
+mod flaws;
 mod steps;
 
+pub use flaws::simulate_site_flaws;
 pub use steps::simulate_site_step;
 
 use super::LIMITS;
@@ -50,7 +52,7 @@ struct Sites {
 pub fn simulate_sites(seed: u64, options: Options) -> Result<Report, Box<Failure>> {
     run_one(seed, options.print, LIMITS, |executor| async move {
         let mut dice = Dice::new(seed);
-        let sites = Box::pin(Sites::paired(&executor, &mut dice)).await;
+        let sites = Box::pin(Sites::paired(&executor, &mut dice, true)).await;
         let (mut primary, mut image) = (0, [[0; BLOCKS]; 2]);
         for event in 0..options.faults {
             let faults = Dice::new(dice.word());
@@ -78,11 +80,11 @@ fn new_authority(fleet: &Fleet) -> Authority {
 }
 
 impl Sites {
-    async fn paired(executor: &Executor, dice: &mut Dice) -> Self {
+    async fn paired(executor: &Executor, dice: &mut Dice, may_encrypt: bool) -> Self {
         let fleets = [Fleet::site(executor, dice, 0).await, Fleet::site(executor, dice, 1).await];
         let history = Mutex::new(([[[0; BLOCKS]; 2]].into(), 0));
         let sites = Self { fleets, history, verified: Mutex::default(), frames: steps::Counter::default() };
-        Box::pin(sites.pair(dice.chance(300))).await;
+        Box::pin(sites.pair(dice.chance(300) && may_encrypt)).await;
         sites
     }
 

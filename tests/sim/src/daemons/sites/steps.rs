@@ -9,6 +9,8 @@ use crate::run::{Failure, Options, Report, run_one};
 use futures::future::{Either, join, select};
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -39,7 +41,7 @@ pub fn simulate_site_step(seed: u64, options: Options) -> Result<Report, Box<Fai
     let (site, operation) = ((case % 2) as usize, OPERATIONS[(case / 2 % 4) as usize]);
     let report = run_one(case, options.print, LIMITS, |executor| async move {
         let mut dice = Dice::new(case);
-        let sites = Box::pin(Sites::paired(&executor, &mut dice)).await;
+        let sites = Box::pin(Sites::paired(&executor, &mut dice, true)).await;
         sites.note(&format!("{} will be killed at step {step} of {operation:?}", NAMES[site]));
         let is_killed = Box::pin(sites.run(operation, Kill { site, step, dice: Dice::new(seed) }, &mut dice)).await;
         Report { kills: is_killed.into(), ..sites.report() }
@@ -130,11 +132,15 @@ impl Sites {
     }
 }
 
-/// Signals each request that a site receives, and each frame that it sends in reply.
+/// Signals each request that a site receives, and each frame that it sends in reply. It counts the bytes of those.
 #[derive(Clone, Default)]
-pub(super) struct Counter(watch::Sender<()>);
+pub(super) struct Counter(watch::Sender<()>, Arc<AtomicU64>);
 
 impl Counter {
+    pub(super) fn bytes(&self) -> u64 {
+        self.1.load(Ordering::Relaxed)
+    }
+
     pub(super) fn watch(&self, Channel { peer, stream }: Channel) -> Channel {
         Channel { peer, stream: Box::new(Counted { stream, counter: self.clone(), is_in_request: false }) }
     }
@@ -159,7 +165,9 @@ impl AsyncRead for Counted {
 
 impl AsyncWrite for Counted {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        let written = ready!(Pin::new(&mut self.stream).poll_write(context, bytes))?;
+        self.counter.1.fetch_add(written as u64, Ordering::Relaxed);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -1,0 +1,165 @@
+//! What a site knows of a group beyond its points: their flaws, what does not fit, and what the replica has reported
+//! (docs/design/replication.md#flaws). A changed field is a changed format. Pure.
+
+use crate::records::{Group, Key, Point, PointId};
+use raft_meta::MetaState;
+use raft_meta::format::GUESTS_SINCE;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+/// The blocks of a span, the unit in which flaws are located and volumes are first compared.
+pub(crate) const SPAN_BLOCKS: u64 = 256;
+/// Further ranges of spans are merged, which keeps the record within its limit.
+const RANGES_MAX: usize = 16;
+
+/// They are empty before feature version 26.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Marks {
+    /// Of this site's points, and of the one in transfer.
+    pub flaws: BTreeMap<PointId, Flaws>,
+    /// The bytes that transfers have written to each member since its last point.
+    pub half_written: BTreeMap<Key, u64>,
+    /// The members that rounds leave out, each with the bytes that did not suffice for it.
+    pub omitted: BTreeMap<Key, u64>,
+    pub alarms: BTreeMap<Key, Alarm>,
+    /// The replica's last one.
+    pub report: Option<Report>,
+    /// The newest point of the replica, if the primary has released its snapshots.
+    pub released: Option<Point>,
+}
+
+pub(crate) type Flaws = BTreeMap<Key, Flaw>;
+
+/// How a point falls short of a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Flaw {
+    pub is_omitted: bool,
+    /// The volume was suspect, or the primary could not read some blocks.
+    pub is_suspect: bool,
+    /// This site cannot read some blocks.
+    pub is_damaged: bool,
+    /// The spans with those blocks, in order. The snapshot is no base for them.
+    pub spans: Vec<Range<u64>>,
+}
+
+/// The damage that the hosts have reported of a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Alarm {
+    /// When its newest shard was found that cannot be repaired.
+    pub found_millis: u64,
+    pub lost_segments: u64,
+    /// The offset at which the search for the unreadable blocks continues; `None`: it has ended.
+    pub cursor: Option<u64>,
+}
+
+/// What a replica says of its newest point.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub point: Option<PointId>,
+    pub volumes: BTreeSet<Key>,
+    pub suspect: BTreeSet<Key>,
+    pub is_damaged: bool,
+    /// A new point would be better, even with the same content.
+    pub wants_point: bool,
+}
+
+impl Flaw {
+    pub fn add_blocks(&mut self, blocks: Range<u64>) {
+        self.spans.push(blocks.start / SPAN_BLOCKS..blocks.end.div_ceil(SPAN_BLOCKS));
+        self.spans.sort_by_key(|spans| spans.start);
+        self.merge(RANGES_MAX);
+    }
+
+    /// Joins ranges that touch, and then the nearest ones until at most `count` are left.
+    fn merge(&mut self, count: usize) {
+        let gap = |spans: &[Range<u64>], at: usize| spans[at].start.saturating_sub(spans[at - 1].end);
+        while let Some(at) = (1..self.spans.len()).min_by_key(|at| gap(&self.spans, *at))
+            && (self.spans.len() > count || gap(&self.spans, at) == 0)
+        {
+            let end = self.spans.remove(at).end;
+            self.spans[at - 1].end = end.max(self.spans[at - 1].end);
+        }
+    }
+
+    pub fn blocks(&self) -> impl Iterator<Item = Range<u64>> + '_ {
+        self.spans.iter().map(|it| it.start.saturating_mul(SPAN_BLOCKS)..it.end.saturating_mul(SPAN_BLOCKS))
+    }
+
+    /// Why a volume with this content is suspect.
+    pub fn suspicion(&self) -> Option<String> {
+        let cause = match self {
+            Self { is_suspect: true, .. } => "whose primary was suspect or had unreadable blocks",
+            Self { is_damaged: true, .. } => "whose replica was damaged",
+            _ => return None,
+        };
+        Some(format!("it has the content of a recovery point {cause}"))
+    }
+}
+
+impl Marks {
+    pub fn flaw(&self, point: PointId, key: Key) -> Flaw {
+        self.flaws.get(&point).and_then(|flaws| flaws.get(&key)).cloned().unwrap_or_default()
+    }
+
+    pub fn flaw_mut(&mut self, point: PointId, key: Key) -> &mut Flaw {
+        self.flaws.entry(point).or_default().entry(key).or_default()
+    }
+
+    /// The members that have such a flaw in a point.
+    pub fn keys(&self, point: PointId, test: fn(&Flaw) -> bool) -> impl Iterator<Item = Key> + '_ {
+        self.flaws.get(&point).into_iter().flatten().filter(move |(_, flaw)| test(flaw)).map(|(key, _)| *key)
+    }
+
+    /// The members whose damage is not located yet.
+    pub fn searches(&self) -> impl Iterator<Item = (Key, Alarm)> + '_ {
+        self.alarms.iter().filter(|(_, alarm)| alarm.cursor.is_some()).map(|(key, alarm)| (*key, *alarm))
+    }
+
+    /// Whether a point may be unreadable.
+    pub fn is_damaged(&self, point: PointId) -> bool {
+        self.keys(point, |flaw| flaw.is_damaged).next().is_some() || self.searches().next().is_some()
+    }
+}
+
+impl Group {
+    /// These blocks of a member cannot be read. Any point may share them, also the one in transfer.
+    pub fn add_damage(&mut self, key: Key, blocks: Range<u64>) {
+        let points = self.points.iter().filter(|point| point.pins.contains_key(&key)).map(|point| point.id);
+        for point in points.chain(self.transfer.as_ref().map(|transfer| transfer.point)) {
+            let flaw = self.marks.flaw_mut(point, key);
+            flaw.is_damaged = true;
+            flaw.add_blocks(blocks.clone());
+        }
+    }
+
+    /// `None` while this site cannot store flaws.
+    pub fn report(&self, view: &MetaState) -> Option<Report> {
+        let marks = &self.marks;
+        let of = |Point { id, pins, .. }: &Point| Report {
+            point: Some(*id),
+            volumes: pins.keys().copied().collect(),
+            suspect: marks.keys(*id, |flaw| flaw.is_suspect).collect(),
+            is_damaged: marks.is_damaged(*id),
+            wants_point: marks
+                .keys(*id, |it| it.is_damaged || it.is_omitted)
+                .any(|it| !marks.omitted.contains_key(&it)),
+        };
+        (view.version() >= GUESTS_SINCE).then(|| self.intact_points(view).last().map_or_default(of))
+    }
+
+    /// The marks that still apply.
+    pub fn needed_marks(&self) -> Marks {
+        let (mut marks, in_transfer) = (self.marks.clone(), self.transfer.as_ref().map(|transfer| transfer.point));
+        marks
+            .flaws
+            .retain(|id, flaws| !flaws.is_empty() && (in_transfer == Some(*id) || self.point(Some(*id)).is_some()));
+        let history = marks.flaws.iter_mut().filter(|(id, _)| ![self.common, in_transfer].contains(&Some(**id)));
+        history.flat_map(|(_, flaws)| flaws.values_mut()).for_each(|flaw| flaw.merge(1));
+        let member = |key: &Key| self.members.get(key).filter(|_| self.role.is_replica());
+        marks.half_written.retain(|key, _| member(key).is_some_and(|member| member.is_torn));
+        marks.omitted.retain(|key, _| member(key).is_some());
+        marks.alarms.retain(|key, _| member(key).is_some());
+        if self.role.is_replica() { Marks { report: None, released: None, ..marks } } else { marks }
+    }
+}
