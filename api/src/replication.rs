@@ -278,17 +278,19 @@ impl ReplicationInfo {
 
     /// What it is doing, or why it does not proceed.
     pub fn state_in_text(&self) -> String {
-        match (&self.error, self.transfer, self.age_seconds) {
+        let progress = self.transfer.filter(|it| it.done_bytes > 0).map(|transfer| {
+            let left = transfer.eta_seconds.map(|seconds| format!(", about {} left", in_words(seconds)));
+            let percent = u128::from(transfer.done_bytes) * 100 / u128::from(transfer.total_bytes.max(1));
+            format!("{percent} % of {}{}", format_bytes(transfer.total_bytes), left.unwrap_or_default())
+        });
+        match (&self.error, progress, self.age_seconds) {
             _ if self.role == ReplicationRole::Primary && self.peer_role == Some(self.role) => {
                 "two primaries".to_owned()
             }
+            (Some(error), Some(progress), _) => format!("{error} (copied {progress})"),
             (Some(error), ..) => error.clone(),
-            (_, Some(ReplicationTransfer { done_bytes: done_bytes @ 1.., total_bytes, eta_seconds }), _) => {
-                let left = eta_seconds.map(|seconds| format!(", about {} left", in_words(seconds)));
-                let percent = u128::from(done_bytes) * 100 / u128::from(total_bytes.max(1));
-                format!("copying, {percent} % of {}{}", format_bytes(total_bytes), left.unwrap_or_default())
-            }
-            (_, Some(_), _) | (_, _, None) => "copying".to_owned(),
+            (_, Some(progress), _) => format!("copying, {progress}"),
+            (_, _, age) if age.is_none() || self.transfer.is_some() => "copying".to_owned(),
             _ if self.is_promoting => "taking over".to_owned(),
             (_, _, Some(age)) if age > self.warn_seconds.into() => "late".to_owned(),
             _ => "ok".to_owned(),

@@ -366,6 +366,6 @@ fn a_member_that_does_not_fit_is_omitted_until_there_is_space_and_the_history_gi
     }
     ok(&west, "volume create guest --size 1GiB");
     eventually("a write that needs the space of the history", || io(&west, "guest", "write -P 9 0 55M"));
-    assert!(ok(&west, "events").to_string().contains("points_released"));
+    assert!(run(&west, "events").stdout.contains("because its pool is nearly full"));
     arrives(&west, "big", "read -P 3 0 20M");
 }
