@@ -1,8 +1,7 @@
 //! Tells replicas of the damage that the hosts have found (docs/design/replication.md#flaws).
 
 use crate::Result;
-use crate::marks::Alarm;
-use crate::records::{Group, Named};
+use crate::records::{Alarm, Group, Named};
 use crate::store::update;
 use std::collections::BTreeMap;
 use xsan_cluster::redundancy::{Condition, Known};

@@ -2,9 +2,8 @@
 
 use crate::chunks::{CHUNK_BLOCKS, Chunk};
 use crate::invitation::Invitation;
-use crate::marks::Marks;
 use crate::protocol::{FRAME_WITHIN, Frame, Link, Offer, Request, Summary};
-use crate::records::{Group, Guest, Peer, Role};
+use crate::records::{Group, Guest, Marks, Peer, Role};
 use crate::replica::arrange;
 use crate::{Result, status};
 use raft_meta::{MetaState, Record};

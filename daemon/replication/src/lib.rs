@@ -2,8 +2,8 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `records`, `marks`, `definitions`, `store` | what the metadata stores (docs/format/replication.md), and the batch that changes a group |
-//! | `roles`, `retention`, [`space`], [`damage`], [`status`], [`coverage`] | the rules. Pure, except for the leader's checks |
+//! | `records`, `definitions`, `store` | what the metadata stores (docs/format/replication.md), and the batch that changes a group |
+//! | `roles`, `marks`, `retention`, [`space`], [`damage`], [`status`], [`coverage`] | the rules. Pure, except for the leader's checks |
 //! | `invitation`, `protocol`, `chunks`, `digests` | what sites send each other (docs/protocol/replication.md) |
 //! | [`peers`], [`groups`] | the administrative operations |
 //! | `site`, `replicator`, `watch`, `tasks` | this cluster's end of a connection, the polling of peers, and a host's tasks |

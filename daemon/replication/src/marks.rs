@@ -1,68 +1,14 @@
-//! What a site knows of a group beyond its points: their flaws, what does not fit, and what the replica has reported
-//! (docs/design/replication.md#flaws). A changed field is a changed format. Pure.
+//! The flaws of points, and what a replica reports of them (docs/design/replication.md#flaws). Pure.
 
-use crate::records::{Group, Key, Point, PointId};
+use crate::records::{Alarm, Flaw, Group, Key, Marks, Point, PointId, Report};
 use raft_meta::MetaState;
 use raft_meta::format::GUESTS_SINCE;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// The blocks of a span, the unit in which flaws are located and volumes are first compared.
 pub(crate) const SPAN_BLOCKS: u64 = 256;
 /// Further ranges of spans are merged, which keeps the record within its limit.
 const RANGES_MAX: usize = 16;
-
-/// They are empty before feature version 26.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Marks {
-    /// Of this site's points, and of the one in transfer.
-    pub flaws: BTreeMap<PointId, Flaws>,
-    /// The bytes that transfers have written to each member since its last point.
-    pub half_written: BTreeMap<Key, u64>,
-    /// The members that rounds leave out, each with the bytes that did not suffice for it.
-    pub omitted: BTreeMap<Key, u64>,
-    pub alarms: BTreeMap<Key, Alarm>,
-    /// The replica's last one.
-    pub report: Option<Report>,
-    /// The newest point of the replica, if the primary has released its snapshots.
-    pub released: Option<Point>,
-}
-
-pub(crate) type Flaws = BTreeMap<Key, Flaw>;
-
-/// How a point falls short of a member.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Flaw {
-    pub is_omitted: bool,
-    /// The volume was suspect, or the primary could not read some blocks.
-    pub is_suspect: bool,
-    /// This site cannot read some blocks.
-    pub is_damaged: bool,
-    /// The spans with those blocks, in order. The snapshot is no base for them.
-    pub spans: Vec<Range<u64>>,
-}
-
-/// The damage that the hosts have reported of a replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Alarm {
-    /// When its newest shard was found that cannot be repaired.
-    pub found_millis: u64,
-    pub lost_segments: u64,
-    /// The offset at which the search for the unreadable blocks continues; `None`: it has ended.
-    pub cursor: Option<u64>,
-}
-
-/// What a replica says of its newest point.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Report {
-    pub point: Option<PointId>,
-    pub volumes: BTreeSet<Key>,
-    pub suspect: BTreeSet<Key>,
-    pub is_damaged: bool,
-    /// A new point would be better, even with the same content.
-    pub wants_point: bool,
-}
 
 impl Flaw {
     pub fn add_blocks(&mut self, blocks: Range<u64>) {

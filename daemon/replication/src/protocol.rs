@@ -1,7 +1,6 @@
 //! The requests between sites, and their framing (docs/protocol/replication.md). They are JSON: fields are added, never changed.
 
-use crate::marks::Report;
-use crate::records::{Guest, Key, PointId, Role, Settings};
+use crate::records::{Guest, Key, PointId, Report, Role, Settings};
 use crate::{Result, refused};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,7 @@
 //! What people are told about replication. Pure.
 
 use crate::Result;
-use crate::marks::Flaw;
-use crate::records::{Fault, Group, Named, Peer, Point, Role, Selection, Unfound, name_at};
+use crate::records::{Fault, Flaw, Group, Named, Peer, Point, Role, Selection, Unfound, name_at};
 use raft_meta::MetaState;
 use xsan_api::text::{in_words, names};
 use xsan_api::{

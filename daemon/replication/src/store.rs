@@ -1,8 +1,7 @@
 //! Turns a change of a group into one batch, with all that follows from it: the marks of its volumes, and the deletion of the
 //! snapshots that no point has any more.
 
-use crate::marks::Marks;
-use crate::records::{Group, Named, Role, Selection, volume_name};
+use crate::records::{Group, Marks, Named, Role, Selection, volume_name};
 use crate::{Result, definitions, overtaken};
 use raft_meta::format::GUESTS_SINCE;
 use raft_meta::replicated::Replicated;

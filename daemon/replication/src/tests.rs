@@ -2,10 +2,10 @@ use crate::chunks::{CHUNK_BLOCKS, Chunk, Run};
 use crate::coverage::{self, Covered};
 use crate::digests;
 use crate::invitation::Invitation;
-use crate::marks::{Alarm, Flaw, Marks, Report};
 use crate::protocol::{Frame, Link, Offer, Read, Request, Summary};
 use crate::records::{
-    Fault, Group, Guest, Invited, Member, Peer, Point, Promotion, Role, Seen, Selection, Settings, Transfer,
+    Alarm, Fault, Flaw, Group, Guest, Invited, Marks, Member, Peer, Point, Promotion, Report, Role, Seen, Selection,
+    Settings, Transfer,
 };
 use crate::space::{PoolSpace, holds, largest_hold, may_fit};
 use raft_meta::PinId;

@@ -365,7 +365,9 @@ fn a_member_that_does_not_fit_is_omitted_until_there_is_space_and_the_history_gi
         arrives(&west, "big", &format!("read -P {byte} 19M 1M"));
     }
     ok(&west, "volume create guest --size 1GiB");
-    eventually("a write that needs the space of the history", || io(&west, "guest", "write -P 9 0 55M"));
+    for at in (0..36).step_by(3) {
+        eventually("a write that needs the space of the history", || io(&west, "guest", &format!("write {at}M 3M")));
+    }
     assert!(run(&west, "events").stdout.contains("because its pool is nearly full"));
     arrives(&west, "big", "read -P 3 0 20M");
 }

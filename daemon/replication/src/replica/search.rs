@@ -2,8 +2,7 @@
 
 use super::arrange::free_name;
 use super::{RETRY_AFTER, Runner};
-use crate::marks::Alarm;
-use crate::records::{Key, volume_name};
+use crate::records::{Alarm, Key, volume_name};
 use crate::{Result, overtaken};
 use std::time::Duration;
 use xsan_api::Unreadable;

@@ -3,9 +3,8 @@
 use super::Runner;
 use super::target::{Compared, Target, no_space};
 use crate::chunks::{Chunk, Run};
-use crate::marks::{Flaw, Flaws};
 use crate::protocol::{FRAME_WITHIN, Frame, Link, Offer, Read, Request};
-use crate::records::{Group, Key, NAME_LABEL, Named, Peer, Point, Transfer};
+use crate::records::{Flaw, Flaws, Group, Key, NAME_LABEL, Named, Peer, Point, Transfer};
 use crate::store::name_pins;
 use crate::{Result, overtaken, refused};
 use futures::future::join;

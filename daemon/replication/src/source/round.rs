@@ -1,9 +1,8 @@
 //! The primary's part of a round (docs/design/replication.md#rounds).
 
 use crate::groups::{Selected, select};
-use crate::marks::{Flaw, Flaws, Report};
 use crate::protocol::{Offer, OfferedVolume};
-use crate::records::{Fault, Group, Named, Point, PointId, Role, VOLUMES_MAX, volume_name};
+use crate::records::{Fault, Flaw, Flaws, Group, Named, Point, PointId, Report, Role, VOLUMES_MAX, volume_name};
 use crate::site::Site;
 use crate::store::{name_pins, update};
 use crate::{Result, definitions, invalid, overtaken, refused};
