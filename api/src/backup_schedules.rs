@@ -40,15 +40,24 @@ pub struct SetBackupSchedule {
     pub every_seconds: Option<u32>,
     /// The time of day of a run, in seconds after midnight. Without it, a new schedule starts at once.
     pub at_seconds: Option<u32>,
-    /// The IANA time zone of `at_seconds`, `daily` and `weekly`, such as `Europe/Berlin`. A new schedule uses `UTC`.
+    /// The IANA time zone of `at_seconds` and of the retention, such as `Europe/Berlin`. A new schedule uses `UTC`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
-    /// Keep this many of the newest backups. If this, `daily` and `weekly` are all 0, every backup is kept.
+    /// Keep this many of the newest backups. If this and the following counts are all 0, every backup is kept.
     pub keep: Option<u32>,
     /// Also keep the last backup of this many days.
     pub daily: Option<u32>,
     /// Also keep the last backup of this many weeks.
     pub weekly: Option<u32>,
+    /// Also keep the last backup of this many months.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub monthly: Option<u32>,
+    /// Also keep the last backup of this many years.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub yearly: Option<u32>,
+    /// Back up the volumes that have this label at each run, as `KEY` or `KEY=VALUE`, instead of `volumes` and guests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub volume_label: Option<String>,
     /// Absolute path of the key file on each host; empty for no encryption.
     pub key_file: Option<String>,
     /// Permit encrypted volumes and TPM state without a key file. Default: unchanged, but false for a new repository.
@@ -56,7 +65,7 @@ pub struct SetBackupSchedule {
     pub allow_plain: Option<bool>,
     /// Names of the nodes that may run it; empty for all.
     pub nodes: Option<Vec<String>>,
-    /// Name or number of a guest to freeze, and whose definition is stored; empty for none. Its volumes are added to the schedule.
+    /// Name or number of a guest, which is backed up with the volumes that it has at each run; empty for none.
     pub guest: Option<String>,
     /// Whether the guest is frozen for the snapshots.
     pub freeze: Option<FreezeMode>,
@@ -152,9 +161,17 @@ pub struct BackupScheduleInfo {
     pub daily: u32,
     /// See [`SetBackupSchedule::weekly`].
     pub weekly: u32,
+    /// See [`SetBackupSchedule::monthly`].
+    #[serde(default)]
+    pub monthly: u32,
+    /// See [`SetBackupSchedule::yearly`].
+    #[serde(default)]
+    pub yearly: u32,
+    /// The label that selects its volumes.
+    pub volume_label: Option<String>,
     /// The nodes that may run it; empty for all.
     pub nodes: Vec<String>,
-    /// The guest whose definition is stored.
+    /// The present name of its guest.
     pub guest: Option<String>,
     /// Whether its guests are frozen.
     pub freeze: Option<FreezeMode>,
@@ -180,6 +197,41 @@ pub struct BackupScheduleInfo {
     pub guests: Vec<ScheduledGuestInfo>,
     /// Absent if its backups are not verified.
     pub verification: Option<VerificationInfo>,
+}
+
+impl BackupScheduleInfo {
+    /// Its interval and retention.
+    pub fn rule(&self) -> crate::SetSchedule {
+        let &Self { every_seconds, keep, daily, weekly, monthly, yearly, .. } = self;
+        crate::SetSchedule { every_seconds, keep, daily, weekly, monthly, yearly }
+    }
+
+    /// What it selects, such as `guest web1`.
+    pub fn selection(&self) -> String {
+        match (&self.guest, &self.volume_label) {
+            _ if self.all_guests && self.excluded_guests.is_empty() => "all guests".to_owned(),
+            _ if self.all_guests => format!("all guests except {}", self.excluded_guests.join(", ")),
+            (Some(guest), _) => format!("guest {guest}"),
+            (_, Some(label)) => format!("label {label}"),
+            _ => self.listed().join(", "),
+        }
+    }
+
+    fn listed(&self) -> Vec<&str> {
+        self.volumes.iter().chain(self.skipped.iter().map(|it| &it.name)).map(String::as_str).collect()
+    }
+
+    /// The command that changes it, without the change.
+    pub fn command(&self) -> crate::CommandLine {
+        let snapshots = crate::CommandLine::new("snapshot schedule");
+        match (&self.guest, &self.volume_label) {
+            _ if !self.place.is_empty() => crate::command!("backup schedule set {}", self.name),
+            _ if self.all_guests => snapshots.flag("all-guests", true),
+            (Some(guest), _) => snapshots.options("guest", [guest]),
+            (_, Some(label)) => snapshots.options("label", [label]),
+            _ => self.listed().into_iter().fold(snapshots, crate::CommandLine::argument),
+        }
+    }
 }
 
 /// A guest of a schedule that has all of them.

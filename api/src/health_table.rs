@@ -355,10 +355,23 @@ health_codes! {
         page: "use/backup-schedules.md",
         role: CauseOf(BACKUPS),
     }
-    /// A schedule for all guests has found a guest without a volume of this cluster (warning), or one whose backups
-    /// lack a disk or its firmware state (info).
-    BACKUP_GUEST_SKIPPED {
+    /// The newest recovery point of a guest's schedule or replication group lacks something that the guest uses, or
+    /// cannot be read. It is an info if the next run will correct that.
+    PROTECTION_GAP {
         severities: &[Warning, Info],
+        action: "`xsan virt show GUEST` lists what each schedule and group lacks. Move other disks to this cluster, \
+             or protect them by other means and mute the problem.",
+        page: "use/guests.md",
+    }
+    /// The snapshot schedule of a guest, a label or several volumes has failed, or is late.
+    SNAPSHOT_SCHEDULE_FAILED {
+        severities: &[Warning],
+        action: "Correct the cause that the message names. The cluster tries again by itself.",
+        page: "use/guests.md",
+    }
+    /// A schedule for all guests has found a guest without a volume of this cluster.
+    BACKUP_GUEST_SKIPPED {
+        severities: &[Warning],
         action: "Move the disks to this cluster, or back them up by other means. Omit a guest with `xsan backup \
              schedule set NAME --exclude GUEST`.",
         page: "use/backup-schedules.md",

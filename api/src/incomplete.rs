@@ -57,6 +57,9 @@ impl IncompleteInfo {
         let accept = format!("to use the partial data, run `{}`", command!("volume accept {}", name));
         match operation.as_str() {
             _ if self.running == Some(true) => format!("wait for the {operation} to finish"),
+            crate::GUEST_ROLLBACK => {
+                "repeat `xsan virt rollback`, or undo it with the newest `before-rollback` point of `xsan virt show GUEST`".to_owned()
+            }
             _ if self.running.is_none() => {
                 format!(
                     "wait two minutes for it to reconnect; if it has ended, run `{}`",

@@ -21,6 +21,8 @@ pub enum JobKind {
     RemoveDevice,
     /// Verifies all disks.
     Scrub,
+    /// Creates the snapshots of a schedule.
+    Snapshot,
 }
 
 impl JobKind {
@@ -34,6 +36,7 @@ impl JobKind {
             Self::Drain => "drain",
             Self::RemoveDevice => "disk removal",
             Self::Scrub => "scrub",
+            Self::Snapshot => "snapshot",
         }
     }
 }

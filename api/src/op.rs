@@ -83,7 +83,7 @@ operations! {
     GET "/v1/backup-schedules/{name}" show_backup_schedule(name) -> BackupScheduleInfo, Viewer;
     /// Create or change a backup schedule
     POST "/v1/backup-schedules/{name}" set_backup_schedule(name; SetBackupSchedule) -> BackupScheduleSet,
-        Admin.audits("excluded_guests freeze guest nodes place time_zone verify_depth volumes");
+        Admin.audits("excluded_guests freeze guest nodes place time_zone verify_depth volume_label volumes");
     /// Delete a backup schedule
     DELETE "/v1/backup-schedules/{name}" delete_backup_schedule(name) -> Done, Admin.guarded(Guard::Caller);
     /// Run a backup schedule now
@@ -120,6 +120,25 @@ operations! {
     // Disks
     /// List the block devices of a node's host
     GET "/v1/nodes/{name}/disks" list_disks(name) -> Vec<HostDisk>, Admin;
+
+    // Guests
+    /// List the guests of all hosts, with their protection
+    GET "/v1/guests" list_guests() ? GuestQuery -> Vec<GuestInfo>, Viewer;
+    /// Show a guest
+    GET "/v1/guests/{name}" show_guest(name) ? GuestQuery -> GuestInfo, Viewer;
+    /// Show the definition of a guest, as its host last read it or in a recovery point
+    GET "/v1/guests/{name}/definition" guest_definition(name) ? PointQuery -> GuestDefinition, Admin;
+    /// List the recovery points that a guest has in snapshots
+    GET "/v1/guests/{name}/points" list_guest_points(name) -> Vec<GuestPoint>, Viewer;
+    /// Create a recovery point of a guest in snapshots
+    POST "/v1/guests/{name}/points" create_guest_point(name; CreateGuestPoint) -> GuestPoint,
+        Operator.audits("name freeze");
+    /// Delete such a recovery point
+    DELETE "/v1/guests/{name}/points/{point}" delete_guest_point(name, point) -> Done, Operator;
+    /// Begin to roll a stopped guest back
+    POST "/v1/guests/{name}/rollback" begin_rollback(name; BeginRollback) -> Rollback, Admin.audits("point");
+    /// Finish the rollback of a guest, and open its volumes to clients
+    POST "/v1/guests/{name}/rollback/finish" finish_rollback(name; MarkComplete) -> Done, Admin;
 
     // Histories of the metadata
     /// Confirm that no host was restored, so that garbage is freed without the missing hosts
@@ -368,6 +387,11 @@ operations! {
     /// Set the snapshot schedule of a volume
     POST "/v1/volumes/{name}/schedule" set_snapshot_schedule(name; ChangeSchedule) -> Done,
         Operator.audits("time_zone");
+    /// List the snapshot schedules of guests, labels and several volumes
+    GET "/v1/snapshot-schedules" list_snapshot_schedules() -> Vec<BackupScheduleInfo>, Viewer;
+    /// Set or remove such a schedule
+    POST "/v1/snapshot-schedules" set_selected_schedule(; SetSnapshotSchedule) -> Done,
+        Operator.audits("volumes volume_label guest excluded_guests freeze time_zone");
 
     // Sources
     /// Create a volume that is usable while its source is copied

@@ -95,7 +95,34 @@ pub struct SetSchedule {
     /// For how many weeks the last snapshot of each week is kept.
     #[serde(default)]
     pub weekly: u32,
+    /// For how many months the last snapshot of each month is kept.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub monthly: u32,
+    /// For how many years the last snapshot of each year is kept.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub yearly: u32,
 }
+
+fn is_zero(count: &u32) -> bool {
+    *count == 0
+}
+
+impl SetSchedule {
+    /// How many it keeps of the newest, and of the days, weeks, months and years.
+    pub fn counts(&self) -> [u32; 5] {
+        [self.keep, self.daily, self.weekly, self.monthly, self.yearly]
+    }
+
+    /// Its retention, such as `24 newest, 7 daily, 0 weekly`.
+    pub fn retention_in_text(&self) -> String {
+        let counts = self.counts().into_iter().zip(RETENTION_KINDS).enumerate();
+        let shown = counts.filter(|(at, (count, _))| *at < 3 || *count > 0);
+        Vec::from_iter(shown.map(|(_, (count, kind))| format!("{count} {kind}"))).join(", ")
+    }
+}
+
+/// The names of [`SetSchedule::counts`].
+pub const RETENTION_KINDS: [&str; 5] = ["newest", "daily", "weekly", "monthly", "yearly"];
 
 /// Creates or changes the snapshot schedule of a volume. Omitted fields keep their values; a new schedule needs an interval.
 /// An interval of 0 without any retention removes the schedule.
@@ -110,24 +137,18 @@ pub struct ChangeSchedule {
     pub daily: Option<u32>,
     /// For how many weeks the last snapshot of each week is kept.
     pub weekly: Option<u32>,
-    /// The IANA time zone of those days and weeks, such as `Europe/Berlin`. A new schedule uses `UTC`.
+    /// For how many months the last snapshot of each month is kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub monthly: Option<u32>,
+    /// For how many years the last snapshot of each year is kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub yearly: Option<u32>,
+    /// The IANA time zone of those periods, such as `Europe/Berlin`. A new schedule uses `UTC`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub time_zone: Option<String>,
 }
 
 impl ChangeSchedule {
-    /// The request that sets every field of `schedule`.
-    pub fn to(schedule: SetSchedule, time_zone: Option<String>) -> Self {
-        let SetSchedule { every_seconds, keep, daily, weekly } = schedule;
-        Self {
-            every_seconds: Some(every_seconds),
-            keep: Some(keep),
-            daily: Some(daily),
-            weekly: Some(weekly),
-            time_zone,
-        }
-    }
-
     /// The schedule that replaces `old`, with all zeroes for a removal; `None` if it would have no interval.
     pub fn applied_to(&self, old: Option<SetSchedule>) -> Option<SetSchedule> {
         let every_seconds = self.every_seconds.or(old.map(|old| old.every_seconds))?;
@@ -140,6 +161,8 @@ impl ChangeSchedule {
             keep: self.keep.unwrap_or(base.keep),
             daily: self.daily.unwrap_or(base.daily),
             weekly: self.weekly.unwrap_or(base.weekly),
+            monthly: self.monthly.unwrap_or(base.monthly),
+            yearly: self.yearly.unwrap_or(base.yearly),
         })
     }
 }

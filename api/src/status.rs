@@ -47,6 +47,12 @@ pub struct ClusterStatus {
     pub jobs: Vec<JobStatus>,
     /// Backup schedules.
     pub backup_schedules: Vec<crate::BackupScheduleInfo>,
+    /// The snapshot schedules of guests, labels and several volumes. They have no `place`.
+    #[serde(default)]
+    pub snapshot_schedules: Vec<crate::BackupScheduleInfo>,
+    /// The guests of all hosts, by name.
+    #[serde(default)]
+    pub guests: Vec<crate::GuestInfo>,
     /// The groups that are replicated to or from other sites.
     pub replication: Vec<crate::ReplicationInfo>,
     /// The I/O counters of the process.

@@ -23,7 +23,7 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 pub struct BackupSettings {
     /// Volumes that are backed up from one instant. A deleted volume stays listed.
     pub volumes: BTreeSet<VolumeId>,
-    /// Location of the repository.
+    /// Location of the repository; empty if the schedule only creates snapshots.
     pub place: String,
     /// Identity of the repository. A host that finds another one at `place` does not use it.
     pub repository: String,
@@ -35,6 +35,13 @@ pub struct BackupSettings {
     pub offset_seconds: u32,
     /// Nodes that may run it; empty means all.
     pub nodes: BTreeSet<NodeId>,
+}
+
+impl BackupSettings {
+    /// Whether the schedule keeps its recovery points as snapshots, and has no repository.
+    pub fn is_local(&self) -> bool {
+        self.place.is_empty() && self.repository.is_empty()
+    }
 }
 
 /// One attempt to run a schedule.
@@ -172,9 +179,10 @@ impl MetaState {
             }
             BackupCommand::Remove { name } => {
                 let removed = self.backup_schedules.remove(name).ok_or(MetaError::NoBackupSchedule)?;
-                self.remove_time_zone(ScheduleId::Backups(removed.id));
+                self.remove_calendar(ScheduleId::Backups(removed.id));
                 let name = format!("{:08x}", removed.id);
                 self.remove_prefixed(Table::BackupTasks, &name);
+                self.remove_prefixed(Table::Plans, &name);
                 self.records.remove(&RecordKey { volume: None, table: Table::BackupGuests, name });
                 self.requeue_tombstones(removed.settings.volumes);
             }
@@ -240,7 +248,7 @@ impl MetaState {
     pub(crate) fn are_valid(&self, settings: &BackupSettings) -> bool {
         let mut texts = [&settings.place, &settings.repository].into_iter().chain(&settings.key_file);
         settings.rule.every_seconds > 0
-            && texts.all(|text| is_place(text))
+            && (texts.all(|text| is_place(text)) || settings.is_local() && self.version >= crate::format::GUESTS_SINCE)
             && settings.volumes.iter().all(|volume| self.is_known(*volume))
             && settings.nodes.iter().all(|node| self.nodes.contains_key(node))
     }

@@ -45,14 +45,18 @@ pub struct Update {
 
 /// The start of the names of notification targets, which have URLs and passwords.
 const TARGETS: &str = "target/";
-/// The start of the names of replicated guests' definitions, which can have passwords.
+/// The start of the names of guests' definitions, which can have passwords.
 const GUESTS: &str = "guest/";
+
+/// The name of the key of a volume that has the state of a guest.
+pub const STATE_KEY: &str = "key";
 
 /// Whether the value of a record can contain a secret.
 pub(crate) fn is_secret(key: &RecordKey) -> bool {
     match key.table {
         Table::Notifications => key.name.starts_with(TARGETS),
         Table::Replication => key.name.starts_with(GUESTS),
+        Table::GuestStates => key.name == STATE_KEY,
         _ => false,
     }
 }
@@ -85,13 +89,14 @@ pub fn lost_targets(state: &MetaState) -> impl Iterator<Item = &str> {
     targets(state).filter(|(.., value)| value.is_empty()).map(|(name, ..)| name)
 }
 
-/// Gives a state that comes from a copy the secrets of its targets and groups, as far as a replica has them.
+/// Gives a state that comes from a copy the secrets of its targets, groups and volumes, as far as a replica has them.
 pub(crate) fn restore_secrets(state: &mut MetaState, replica: &MetaState) {
     for (key, value) in replica.records.iter().filter(|(key, _)| is_secret(key)) {
         let group = key.name.strip_prefix(GUESTS).and_then(|name| name.split('/').next());
         let group = group.map(|name| RecordKey { name: format!("group/{name}"), ..key.clone() });
         let is_lost = match group {
             Some(group) => state.records.contains_key(&group) && !state.records.contains_key(key),
+            None if let Some(volume) = key.volume => state.volume(volume).is_some() && !state.records.contains_key(key),
             None => state.records.get(key).is_some_and(Vec::is_empty),
         };
         if is_lost {
@@ -107,7 +112,9 @@ pub fn encode_base(state: &MetaState, position: Position) -> Vec<u8> {
     if let Some(authority) = &mut public.hosts.authority {
         authority.key.clear();
     }
-    public.remove_prefixed(Table::Replication, GUESTS);
+    for key in state.records.keys().filter(|key| is_secret(key)) {
+        public.records.remove(key);
+    }
     for (_, key, _) in targets(state) {
         public.records.insert(key.clone(), Vec::new());
     }

@@ -91,6 +91,6 @@ pub use sharing::{Shared, SharedMap};
 pub use snapshots::{PinId, PinRecord, Schedule, Snapshot, SnapshotCommand};
 pub use state::{AckPolicy, DeviceRecord, MetaState, Node, NodeState, Pool, VOLUME_BYTES_MAX, Volume};
 pub use tiers::Tier;
-pub use time_zones::ScheduleId;
+pub use time_zones::{Periods, ScheduleId};
 pub use trash::{TrashCommand, Trashed};
 pub use witness::WitnessError;

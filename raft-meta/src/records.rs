@@ -6,7 +6,7 @@
 use crate::batch::NEW_VOLUME;
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format::{CLOCKS_SINCE, HISTORY_SINCE, RECORDS_SINCE};
+use crate::format::{CLOCKS_SINCE, GUESTS_SINCE, HISTORY_SINCE, RECORDS_SINCE};
 use crate::hosts::TEXT_BYTES_MAX;
 use crate::options::Target;
 use crate::sharing::SharedMap;
@@ -89,10 +89,14 @@ pub enum Table {
     Notifications,
     /// Peers, replication groups and their members.
     Replication,
-    /// The verification of each backup schedule, and the guests of one that has all of them.
+    /// Guests and their recovery points, and the verification and the series of each schedule.
     BackupTasks,
     /// The sources of volumes that are still being copied.
     Sources,
+    /// The labels that schedules select, and the months and years that they keep.
+    Plans,
+    /// Marks the volumes that have the state of guests, and has their keys.
+    GuestStates,
 }
 
 impl Table {
@@ -101,7 +105,8 @@ impl Table {
         match self {
             _ if self < Self::BackupGuests => RECORDS_SINCE,
             _ if self < Self::Terms => CLOCKS_SINCE,
-            _ => HISTORY_SINCE,
+            _ if self < Self::Plans => HISTORY_SINCE,
+            _ => GUESTS_SINCE,
         }
     }
 }
@@ -168,6 +173,14 @@ impl Transaction {
     /// Deletes a record, if it exists.
     pub fn delete<R: Record>(&mut self, view: &MetaState, volume: Option<VolumeId>, name: &str) {
         self.write(view, key::<R>(volume, name), None);
+    }
+
+    /// Replaces or deletes a record. If it stays as it is, nothing is added, so that a change without effect can be recognized.
+    pub fn set<R: Record>(&mut self, view: &MetaState, volume: Option<VolumeId>, name: &str, value: Option<&R>) {
+        let (key, value) = (key::<R>(volume, name), value.map(encode));
+        if view.records.get(&key) != value.as_ref() {
+            self.write(view, key, value);
+        }
     }
 
     /// Requires that a record is unchanged, or still absent.

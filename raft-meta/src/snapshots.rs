@@ -300,7 +300,7 @@ impl MetaState {
                     Some(schedule) if schedule.every_seconds == 0 => return Err(RegisterError::Invalid.into()),
                     Some(schedule) => self.schedules.insert(*volume, *schedule),
                     None => {
-                        self.remove_time_zone(ScheduleId::Snapshots(*volume));
+                        self.remove_calendar(ScheduleId::Snapshots(*volume));
                         self.schedules.remove(volume)
                     }
                 };

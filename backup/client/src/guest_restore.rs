@@ -33,6 +33,17 @@ pub struct StoredGuest {
     pub skipped: Vec<String>,
 }
 
+impl From<xsan_api::GuestDefinition> for StoredGuest {
+    fn from(
+        xsan_api::GuestDefinition { hypervisor, name, definition, disks, files }: xsan_api::GuestDefinition,
+    ) -> Self {
+        let platform = if hypervisor == "proxmox" { Platform::Proxmox } else { Platform::Libvirt };
+        let files =
+            files.into_iter().map(|xsan_api::HostFile { name, size, content }| GuestFile { name, size, content });
+        Self { platform, name, definition, files: files.collect(), disks, skipped: Vec::new() }
+    }
+}
+
 impl StoredGuest {
     /// Reads a backup. With `skip_damaged`, it continues without the guest's files if they are damaged.
     pub async fn read(

@@ -1,6 +1,6 @@
 //! Decides which backups a retention rule deletes, and deletes them.
 
-use crate::{Catalog, Error, Store, error, series};
+use crate::{Catalog, Error, Store, error, identity_of, series};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, Pruned};
 use xsan_types::ErrorKind;
@@ -76,7 +76,8 @@ impl Prune {
     pub fn add(&mut self, mut backups: Vec<BackupId>) {
         let mut newest = BTreeMap::new();
         for guest in self.catalog.guests.backups.iter().filter(|guest| self.catalog.is_intact(guest)) {
-            newest.extend(guest.disks.iter().map(|disk| ((guest.cluster, &guest.name, &disk.target), guest)));
+            let identity = identity_of(guest.platform, &guest.name, &guest.definition);
+            newest.extend(guest.disks.iter().map(|disk| ((guest.cluster, identity.clone(), &disk.target), guest)));
         }
         let kept: BTreeSet<BackupId> = newest.into_values().flat_map(disks).collect();
         backups.retain(|id| !kept.contains(id));
@@ -113,7 +114,8 @@ fn outdated(catalog: &Catalog, rule: Retain<'_>, filter: Option<Filter<'_>>) -> 
     });
     let guests = &catalog.guests.backups;
     let of_guests = guests.iter().map(|it| {
-        ((it.cluster, &it.name), Candidate { made_at: it.made_at, id: it.id, is_intact: catalog.is_intact(it) })
+        let identity = identity_of(it.platform, &it.name, &it.definition);
+        ((it.cluster, identity), Candidate { made_at: it.made_at, id: it.id, is_intact: catalog.is_intact(it) })
     });
     let (mut kept, kept_guests) = (kept(rule, of_volumes), kept(rule, of_guests));
     kept.extend(guests.iter().filter(|guest| kept_guests.contains(&guest.id)).flat_map(disks));

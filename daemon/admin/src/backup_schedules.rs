@@ -1,4 +1,4 @@
-//! Requests about backup schedules (docs/design/guest-backups.md#schedules).
+//! Requests about schedules (docs/design/guest-backups.md#schedules).
 
 use super::handler::{Admin, Answer, Routes, detached, done, found, require};
 use crate::pages::Page;
@@ -11,6 +11,7 @@ use xsan_api::PageQuery;
 use xsan_api::op;
 use xsan_api::{
     ApiError, BackupRequested, BackupScheduleInfo, BackupScheduleSet, Caller, Done, Role, SetBackupSchedule,
+    SetSnapshotSchedule,
 };
 use xsan_cluster::ClusterError;
 use xsan_cluster::backup_tasks::scheduled_volumes;
@@ -25,12 +26,16 @@ pub(super) fn routes() -> Routes {
         .serve(op::delete_backup_schedule(), remove)
         .serve(op::run_backup_schedule(), run)
         .serve(op::verify_backup_schedule(), verify)
+        .serve(op::list_snapshot_schedules(), list_local)
+        .serve(op::set_selected_schedule(), set_local)
 }
 
 /// A backup opens its snapshots by name, so volumes that swap names at that moment could get each other's data.
 pub(super) fn check_rename(caller: &Caller, view: &MetaState, volume: VolumeId) -> Result<(), ApiError> {
-    let is_read =
-        view.backup_schedules.values().any(|it| it.running.is_some() && scheduled_volumes(view, it).contains(&volume));
+    let is_read = view
+        .backup_schedules
+        .values()
+        .any(|it| it.running.is_some() && !it.settings.is_local() && scheduled_volumes(view, it).contains(&volume));
     let role = if is_read || jobs::running(view).any(|(_, job)| job.work.backs_up(volume)) {
         Role::Admin
     } else {
@@ -40,7 +45,10 @@ pub(super) fn check_rename(caller: &Caller, view: &MetaState, volume: VolumeId) 
 }
 
 pub(super) fn scheduler(admin: &Admin) -> Result<&Scheduler, ClusterError> {
-    admin.cluster.scheduler().map_or_else(|| super::handler::invalid("this process does not run backups"), Ok)
+    admin
+        .cluster
+        .scheduler()
+        .map_or_else(|| super::handler::invalid("this process does not run backups"), |it| Ok(&**it))
 }
 
 async fn all(admin: &Admin) -> Vec<BackupScheduleInfo> {
@@ -58,6 +66,15 @@ async fn show(admin: Admin, Path(name): Path<String>) -> Answer<BackupScheduleIn
 async fn set(admin: Admin, Path(name): Path<String>, Json(body): Json<SetBackupSchedule>) -> Answer<BackupScheduleSet> {
     let condition = commit::Conditions::current().not_superseded(&admin.cluster.view())?;
     detached(admin.clone(), async move { Ok(Json(scheduler(&admin)?.set(&name, body, condition).await?)) }).await
+}
+
+async fn list_local(admin: Admin) -> Answer<Vec<BackupScheduleInfo>> {
+    Ok(Json(xsan_control::backups::status::local_infos(&*admin.current_view().await, admin.cluster.time().millis)))
+}
+
+async fn set_local(admin: Admin, Json(body): Json<SetSnapshotSchedule>) -> Answer<Done> {
+    let condition = commit::Conditions::current().not_superseded(&admin.cluster.view())?;
+    detached(admin.clone(), async move { done(scheduler(&admin)?.set_snapshots(body, condition).await) }).await
 }
 
 async fn run(admin: Admin, Path(name): Path<String>) -> Answer<BackupRequested> {

@@ -120,7 +120,7 @@ pub trait Cluster: Send + Sync + 'static {
         Some(&self.daemon().ok()?.serving)
     }
     /// See [`Daemon::scheduler`].
-    fn scheduler(&self) -> Option<&Scheduler> {
+    fn scheduler(&self) -> Option<&Arc<Scheduler>> {
         Some(&self.daemon().ok()?.scheduler)
     }
 }

@@ -58,7 +58,9 @@ fn parts(view: &MetaState, status: &ClusterStatus, job: &Job) -> Vec<JobStatus> 
     match &job.work {
         Work::Backup { .. } | Work::Restore { .. } | Work::Fetch { .. } => Vec::new(),
         Work::Scrub { .. } => listed("scrub", None),
-        Work::Scheduled => listed("backup", Some(format!("schedule {}", job.subject))),
+        Work::Scheduled | Work::Snapshots => {
+            listed(job.work.kind().in_text(), Some(format!("schedule {}", job.subject)))
+        }
         Work::Flatten { volume } => listed("flatten", view.volume(*volume).map(|it| format!("volume {}", it.name))),
         Work::Drain { node } => moves(&|it| it.node == node_name(view, *node)),
         Work::RemoveDevice { device } => moves(&|it| it.device == device.to_string()),
@@ -82,7 +84,7 @@ fn obstacle(status: &ClusterStatus, job: &Job) -> Option<String> {
     let stops = |problem: &&Problem| match job.work {
         Work::Drain { .. } | Work::RemoveDevice { .. } => is_pause(problem, "moves"),
         Work::Scrub { .. } => is_pause(problem, "scrub"),
-        Work::Scheduled => false,
+        Work::Scheduled | Work::Snapshots => false,
         _ => status.volume(&job.subject).is_ok_and(|volume| problem.stops(volume)),
     };
     status.problems.iter().find(stops).map(|problem| format!("{}; see `xsan health`", problem.message))
@@ -175,7 +177,9 @@ async fn dismiss(admin: Admin, caller: Caller, Path(id): Path<String>) -> Answer
         let job = find(view, &caller, &id)?;
         match job.work {
             _ if !job.has_failed() => return invalid(format!("job {id} has not failed")),
-            Work::Scheduled => return invalid("health reports a schedule until one of its backups succeeds"),
+            Work::Scheduled | Work::Snapshots => {
+                return invalid("health reports a schedule until one of its runs succeeds");
+            }
             _ => jobs::dismiss(view, records, &id),
         }
         let info = job.info(view, &id);

@@ -65,11 +65,15 @@ pub(crate) enum Work {
     #[default]
     #[serde(skip)]
     Scheduled,
+    /// A run of a snapshot schedule. It is not stored either.
+    #[serde(skip)]
+    Snapshots,
 }
 
 impl Work {
-    fn kind(&self) -> JobKind {
+    pub(crate) fn kind(&self) -> JobKind {
         match self {
+            Self::Snapshots => JobKind::Snapshot,
             Self::Backup { .. } | Self::Scheduled => JobKind::Backup,
             Self::Restore { .. } | Self::Fetch { .. } => JobKind::Restore,
             Self::Flatten { .. } => JobKind::Flatten,
@@ -105,7 +109,7 @@ impl Work {
             Self::Drain { node } => view.devices_of(node).map(|device| device.id).collect(),
             Self::RemoveDevice { device } => vec![device],
             Self::Backup { .. } | Self::Restore { .. } | Self::Fetch { .. } => Vec::new(),
-            Self::Scrub { .. } | Self::Scheduled => Vec::new(),
+            Self::Scrub { .. } | Self::Scheduled | Self::Snapshots => Vec::new(),
         };
         let usable = devices.into_iter().filter(|device| !view.is_given_up(*device));
         usable.map(|device| Command::SetDeviceState { device, state: DeviceState::In }).collect::<Batch>().into()
@@ -115,7 +119,9 @@ impl Work {
     pub fn irreversible(&self, view: &MetaState) -> Option<&'static str> {
         match self {
             Self::Scrub { .. } => Some("a scrub cannot be canceled; `xsan job pause scrub` pauses it"),
-            Self::Scheduled => Some("a scheduled backup ends early only if its schedule is changed or removed"),
+            Self::Scheduled | Self::Snapshots => {
+                Some("a scheduled run ends early only if its schedule is changed or removed")
+            }
             Self::Fetch { .. } => Some(
                 "the volume needs this job: it ends when the volume is purged or its source is given up; `xsan job pause fetch` pauses it",
             ),
@@ -251,7 +257,7 @@ pub(crate) fn ended(view: &MetaState) -> impl Iterator<Item = (&str, Job)> {
     named(view, ENDED)
 }
 
-/// The jobs of backup schedules: of each, the running attempt, the last success and the last failure.
+/// The jobs of schedules: of each, the running attempt, the last success and the last failure.
 pub(crate) fn scheduled(view: &MetaState) -> impl Iterator<Item = (String, Job)> {
     view.backup_schedules.iter().flat_map(|(name, schedule)| {
         let job = |attempt: BackupAttempt, end: Option<(u32, Verdict)>| {
@@ -259,7 +265,7 @@ pub(crate) fn scheduled(view: &MetaState) -> impl Iterator<Item = (String, Job)>
             let id = format!("{started_millis:011x}{:05x}{:04x}", schedule.id & 0xf_ffff, number & 0xffff);
             let (seconds, verdict) = end.unzip();
             let job = Job {
-                work: Work::Scheduled,
+                work: if schedule.settings.is_local() { Work::Snapshots } else { Work::Scheduled },
                 subject: name.to_string(),
                 created_by: format!("schedule {name}"),
                 created_millis: started_millis,

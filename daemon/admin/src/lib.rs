@@ -15,6 +15,7 @@ mod devices;
 pub mod disks;
 mod give_up;
 mod guards;
+mod guests;
 mod handler;
 mod history;
 mod idempotency;

@@ -65,6 +65,7 @@ async fn text(cluster: &dyn Cluster) -> String {
             reported.space(&status);
             reported.jobs(&status.jobs);
             status.backup_schedules.iter().for_each(|schedule| reported.backups(schedule));
+            status.guests.iter().for_each(|guest| reported.guest(guest));
             reported.gauge(
                 "xsan_reservable_iops",
                 &[],
@@ -250,6 +251,24 @@ impl Samples {
             gauge("xsan_pool_tolerated_failures", help, Some(pool.tolerates as u64));
             let help = "Failure domains that the pool can currently lose.";
             gauge("xsan_pool_survivable_failures", help, pool.survives.map(|count| count as u64));
+        }
+    }
+
+    fn guest(&mut self, guest: &xsan_api::GuestInfo) {
+        let [protection, state] = [guest.protection.to_string(), guest.state.to_string()];
+        let own = [("guest", guest.name.as_str()), ("id", &guest.id)];
+        let more = [("node", guest.node.as_deref().unwrap_or("")), ("state", &state), ("protection", &protection)];
+        self.gauge("xsan_guest_info", &[&own[..], &more].concat(), "Always 1; the labels describe a guest.", 1);
+        let is_protected = guest.protection == xsan_api::Protection::Protected;
+        let help = "1 if a recent backup or replica has everything that the guest uses.";
+        self.gauge("xsan_guest_protected", &own, help, u64::from(is_protected));
+        let remote = guest.plans.iter().filter(|plan| plan.kind != xsan_api::PointKind::Snapshot);
+        let help = "Time of the guest's newest backup or replica, in seconds since 1970; 0 if there is none.";
+        let newest = remote.filter_map(|plan| plan.point_millis).max().unwrap_or(0);
+        self.gauge("xsan_guest_last_point_timestamp_seconds", &own, help, newest / 1000);
+        for volume in std::collections::BTreeSet::from_iter(guest.disks.iter().map(|disk| disk.volume.as_str())) {
+            let help = "Always 1; joins the metrics of a volume to its guest.";
+            self.gauge("xsan_guest_volume_info", &[&own[..], &[("volume", volume)]].concat(), help, 1);
         }
     }
 

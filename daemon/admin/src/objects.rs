@@ -53,6 +53,7 @@ async fn list_volumes(admin: Admin, caller: Caller, Query(query): Query<VolumeQu
     let (view, page) = (admin.current_view().await, Page::selected_by(&query)?);
     let is_selected = |volume: &&Volume| {
         page.contains(volume.name.as_str())
+            && !xsan_cluster::points::is_state_volume(&view, volume.id)
             && passes(query.pool.as_ref(), view.pools.get(&volume.pool).map(|pool| pool.name.as_str()))
             && passes(query.policy.as_ref(), view.policy_of(volume.id).map(|(name, _)| name.as_str()))
             && query.label.as_ref().is_none_or(|selector| Labels::from(view.labels(volume.id, None)).matches(selector))

@@ -102,6 +102,7 @@ fn routes() -> Routes {
         .merge(crate::classes::routes())
         .merge(tiers::routes())
         .merge(backup_schedules::routes())
+        .merge(crate::guests::routes())
         .merge(volumes::routes())
         .merge(trash::routes())
         .merge(snapshots::routes::routes())

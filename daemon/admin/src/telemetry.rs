@@ -184,8 +184,11 @@ async fn backups(admin: Admin, Path(name): Path<String>) -> Answer<VolumeBackups
     // The listing serves the next request if this client does not wait for it.
     detached(admin.clone(), async move {
         let (Daemon { telemetry, scheduler, .. }, mut found) = (admin.cluster.daemon()?, VolumeBackups::default());
-        let schedules: Vec<_> =
-            view.backup_schedules.values().filter(|it| scheduled_volumes(&view, it).contains(&volume)).collect();
+        let schedules: Vec<_> = view
+            .backup_schedules
+            .values()
+            .filter(|it| !it.settings.is_local() && scheduled_volumes(&view, it).contains(&volume))
+            .collect();
         for schedule in schedules {
             match &*telemetry.backups(schedule, scheduler.list(&schedule.settings)).await {
                 Ok(backups) => found.backups.extend(backups.get(&volume).into_iter().flatten().cloned()),

@@ -153,7 +153,8 @@ async fn restore_volume(
     Json(request): Json<RestoreVolume>,
 ) -> Answer<RestoredVolume> {
     let view = admin.cluster.view();
-    if let Some(volume) = view.trashed_named(&name).filter(|_| request.name.is_some()) {
+    if let Some((volume, new)) = view.trashed_named(&name).zip(request.name.as_ref()) {
+        super::guests::check_name(&caller, &view, volume.id, new)?;
         super::backup_schedules::check_rename(&caller, &view, volume.id)?;
     }
     if let Some(new) = &request.name {

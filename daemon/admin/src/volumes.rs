@@ -256,6 +256,7 @@ async fn change_volume(
     tenants::check_name(&view, &caller, new, Some(&name))?;
     super::incomplete::refuse(&view, id, &name)?;
     super::backup_schedules::check_rename(&caller, &view, id)?;
+    super::guests::check_name(&caller, &view, id, new)?;
     // After a reconnect, clients would find no disk or another one.
     let in_use = |clients| {
         let text = format!(

@@ -30,12 +30,8 @@ impl ScheduledGuest {
         view.record(None, &key(schedule))
     }
 
-    /// Sets or removes it. Nothing is added for a schedule that stays without a guest, so that it can count as unchanged.
+    /// Sets or removes it. If it is unchanged, nothing is added.
     pub fn set(view: &MetaState, records: &mut Transaction, schedule: u32, guest: Option<&Self>) {
-        match guest {
-            Some(guest) => records.put(view, None, &key(schedule), guest),
-            None if matches!(Self::of(view, schedule), Ok(None)) => {}
-            None => records.delete::<Self>(view, None, &key(schedule)),
-        }
+        records.set(view, None, &key(schedule), guest);
     }
 }

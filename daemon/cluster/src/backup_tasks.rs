@@ -57,10 +57,10 @@ pub struct AllGuests {
     pub retry: Option<u32>,
 }
 
-/// What the attempts of such a schedule know of one guest.
+/// The series of one subject of a schedule: what its attempts know of a guest, or of its volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestRun {
-    /// Its name in libvirt, or its number in Proxmox VE.
+    /// Its name in libvirt, or its number in Proxmox VE; empty without a guest.
     pub name: String,
     /// The node on which it was last found.
     pub node: NodeId,
@@ -83,6 +83,26 @@ pub struct GuestRun {
 /// Whether a schedule without a key file may store encrypted volumes and TPM state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllowPlain(pub bool);
+
+/// The label that selects the volumes of a schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduledLabel(pub String);
+
+impl Record for ScheduledLabel {
+    const TABLE: Table = Table::Plans;
+}
+
+impl ScheduledLabel {
+    /// That of the schedule with this ID.
+    pub fn of(view: &MetaState, schedule: u32) -> Option<Self> {
+        view.record(None, &key(schedule, "label")).ok()?
+    }
+
+    /// Sets or removes it.
+    pub fn set(view: &MetaState, records: &mut Transaction, schedule: u32, value: Option<&Self>) {
+        records.set(view, None, &key(schedule, "label"), value);
+    }
+}
 
 impl Record for AllowPlain {
     const TABLE: Table = Table::BackupTasks;
@@ -113,15 +133,6 @@ pub fn message(text: &str) -> String {
     start_of(text, MESSAGE_BYTES_MAX).replace(char::is_control, " ")
 }
 
-/// Adds nothing for a record that stays as it is, so that a request which changes nothing can be recognized.
-fn set<R: Record + PartialEq>(view: &MetaState, records: &mut Transaction, key: &str, value: Option<&R>) {
-    match value {
-        _ if view.record::<R>(None, key).is_ok_and(|known| known.as_ref() == value) => {}
-        Some(value) => records.put(view, None, key, value),
-        None => records.delete::<R>(view, None, key),
-    }
-}
-
 impl Verification {
     /// That of the schedule with this ID; `None` if it is off.
     pub fn of(view: &MetaState, schedule: u32) -> Option<Self> {
@@ -130,7 +141,7 @@ impl Verification {
 
     /// Sets or removes it.
     pub fn set(view: &MetaState, records: &mut Transaction, schedule: u32, value: Option<&Self>) {
-        set(view, records, &key(schedule, "verification"), value);
+        records.set(view, None, &key(schedule, "verification"), value);
     }
 
     /// Ends the running attempt without a result.
@@ -150,7 +161,7 @@ impl AllowPlain {
 
     /// Sets or removes it.
     pub fn set(view: &MetaState, records: &mut Transaction, schedule: u32, value: Option<Self>) {
-        set(view, records, &key(schedule, "plain"), value.as_ref());
+        records.set(view, None, &key(schedule, "plain"), value.as_ref());
     }
 }
 
@@ -160,11 +171,11 @@ impl AllGuests {
         view.record(None, &key(schedule, "all")).ok()?
     }
 
-    /// Sets or removes it, and removes the records of the guests that the schedule no longer has.
+    /// Sets or removes it, and removes the series of the guests that it excludes.
     pub fn set(view: &MetaState, records: &mut Transaction, schedule: u32, value: Option<&Self>) {
-        set(view, records, &key(schedule, "all"), value);
+        records.set(view, None, &key(schedule, "all"), value);
         for run in GuestRun::all(view, schedule) {
-            if value.is_none_or(|all| all.excluded.contains(&run.name)) {
+            if value.is_some_and(|all| all.excluded.contains(&run.name)) {
                 run.remove(view, records, schedule);
             }
         }
@@ -183,14 +194,12 @@ impl GuestRun {
 
     /// Those of the schedule with this ID, by name.
     pub fn all(view: &MetaState, schedule: u32) -> Vec<Self> {
-        let prefix = Self::key(schedule, "");
-        let records = view.records_from::<Self>(None, &prefix).take_while(|(name, _)| name.starts_with(&prefix));
-        records.filter_map(|(_, run)| run.ok()).collect()
+        crate::guests::prefixed(view, &Self::key(schedule, "")).map(|(_, run)| run).collect()
     }
 
     /// Stores it, unless the schedule is removed or its guests are changed meanwhile.
     pub fn put(&self, view: &MetaState, records: &mut Transaction, schedule: u32) {
-        set(view, records, &Self::key(schedule, &self.name), Some(self));
+        records.set(view, None, &Self::key(schedule, &self.name), Some(self));
         if !records.is_empty() {
             records.require::<AllGuests>(view, None, &key(schedule, "all"));
         }
@@ -198,11 +207,11 @@ impl GuestRun {
 
     /// Removes it. The leader then deletes the snapshots of its volumes.
     pub fn remove(&self, view: &MetaState, records: &mut Transaction, schedule: u32) {
-        records.delete::<Self>(view, None, &Self::key(schedule, &self.name));
+        records.set::<Self>(view, None, &Self::key(schedule, &self.name), None);
     }
 }
 
-/// The volumes of a schedule, including those of all its guests.
+/// The volumes that a schedule lists, and those that its last run has selected.
 pub fn scheduled_volumes(view: &MetaState, schedule: &BackupSchedule) -> BTreeSet<VolumeId> {
     let of_guests = GuestRun::all(view, schedule.id).into_iter().flat_map(|run| run.volumes);
     schedule.settings.volumes.iter().copied().chain(of_guests).collect()

@@ -50,6 +50,7 @@ pub enum Operation {
     RecordedTime = 46,
     Contacts = 47,
     ListGuests = 48,
+    ScanGuests = 49,
     IoHistory = 60,
     Audit = 59,
     ObjectHistory = 61,

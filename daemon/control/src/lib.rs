@@ -7,6 +7,7 @@ pub mod alarms;
 pub mod backups;
 pub mod classes;
 pub mod events;
+pub mod guests;
 pub mod headroom;
 pub mod health;
 pub mod leadership;

@@ -508,6 +508,7 @@ impl Host {
         report.refused = self.refused.recent(self.member.env.now());
         report.backups = self.daemon.scheduler.progress();
         report.frozen_guests = self.daemon.scheduler.frozen_guests();
+        report.unread_guests = self.daemon.scheduler.unread_guests();
         report.lacks_io_uring = self.backend() == "threads";
         report.memory = Some(self.budget.status());
         report.workers = Some(self.member.env.workers().max(1));

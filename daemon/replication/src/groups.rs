@@ -38,7 +38,11 @@ pub async fn members(site: &Site, name: &str, change: &ChangeReplication) -> Res
         None => return Ok(None),
         Some(Selection::Volumes) => Selected::named(&view, change.volumes.iter().flatten())?,
         Some(Selection::Label(label)) => Selected::labeled(&view, name, &label),
-        Some(Selection::Guest(guest)) => Selected::of_guest(site, &guest, &[]).await?,
+        Some(Selection::Guest(guest)) => {
+            let (id, _) = site.scheduler.guest_with_volumes(&guest).await?;
+            Selected::of_guest(site, &guest, |view| Some((id, xsan_cluster::guests::GuestRecord::of(view, id)?)))
+                .await?
+        }
     };
     match selected.volumes.is_empty() {
         true => invalid("the group would have no volumes", "see `xsan volume list`; a volume can be in only one group"),

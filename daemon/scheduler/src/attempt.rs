@@ -1,29 +1,29 @@
 //! One attempt to run a schedule. An older attempt may still be running on a partitioned host (docs/design/guest-backups.md#schedules).
 
-use crate::guests::{self, Detail, Found};
+use crate::cut::Selected;
 use crate::meter::Meter;
 use crate::retention::{Retention, label};
 use crate::runner::{Destination, Pending, Repository, Snapshots};
 use crate::scheduler::{Scheduler, Task};
 use crate::snapshots::Group;
-use raft_meta::{BackupSchedule, MetaState, Name, Transaction, Volume};
+use raft_meta::{BackupSchedule, MetaError, MetaState, Name, Transaction, Volume};
 use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::text::in_words;
-use xsan_api::{ApiError, FreezeMode, command};
-use xsan_backup::{Consistency, OnProgress};
+use xsan_api::{ApiError, command};
+use xsan_backup::OnProgress;
 use xsan_backup_client::Guest;
-use xsan_cluster::backup_guests::ScheduledGuest;
+use xsan_cluster::Member;
 use xsan_cluster::backup_tasks::{AllGuests, scheduled_volumes};
+use xsan_cluster::points::{Point, PointKey};
 use xsan_cluster::zone::Zone;
-use xsan_cluster::{ClusterError, Member};
-use xsan_control::backups::{plain, series, snapshots, volumes};
+use xsan_control::backups::{plain, rule, series, snapshots, volumes};
 use xsan_types::ErrorKind;
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 /// An attempt fails if it makes no progress for this long.
-const STALL_TIMEOUT: Duration = Duration::from_mins(15);
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 /// A prune reports no progress.
 const PRUNE_TIMEOUT: Duration = Duration::from_hours(2);
 /// Tries while another prune runs, and the longest pause between them.
@@ -33,15 +33,6 @@ const PRUNE_PAUSE_MILLIS: u64 = 10_000;
 /// The bytes that an attempt has sent, and what has failed nevertheless.
 pub(crate) type Outcome = (u64, Option<String>);
 
-/// The result of storing the volumes of a guest.
-pub(crate) struct StoredGuest {
-    pub sent_bytes: u64,
-    /// Whether its record was stored too.
-    pub has_record: bool,
-    /// What is missing from its backup.
-    pub fault: Option<ApiError>,
-}
-
 #[derive(Clone)]
 pub(crate) struct Attempt<'a> {
     pub scheduler: &'a Scheduler,
@@ -49,7 +40,8 @@ pub(crate) struct Attempt<'a> {
     pub task: Task,
     pub name: &'a Name,
     pub schedule: BackupSchedule,
-    pub repository: Arc<dyn Repository>,
+    /// A snapshot schedule has none.
+    pub repository: Option<Arc<dyn Repository>>,
     pub meter: Arc<Meter>,
 }
 
@@ -98,12 +90,39 @@ impl<'a> Attempt<'a> {
             // The next attempt tries again.
             drop(recorded.await);
         }
-        let repository = open(scheduler, name, schedule).await?.into();
+        let mut repository = None;
+        if !schedule.settings.is_local() {
+            let opened = open(scheduler, name, schedule).await;
+            if let Err(error) = &opened {
+                scheduler.check_points(schedule, Err(error.clone())).await;
+            }
+            repository = Some(opened?.into());
+        }
         Ok(Self { scheduler, member, task, name, schedule: schedule.clone(), repository, meter })
+    }
+
+    pub(crate) fn repository(&self) -> Result<&dyn Repository, ApiError> {
+        self.repository
+            .as_deref()
+            .ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the schedule has no repository", ""))
+    }
+
+    /// Changes records, unless the attempt was replaced.
+    pub(crate) async fn change(
+        &self,
+        change: impl Fn(&MetaState, &mut Transaction) + Send + Sync,
+    ) -> Result<(), ApiError> {
+        let changed = self.member.transact(|view, records| {
+            self.is_current(view).ok_or(MetaError::Outdated)?;
+            change(view, records);
+            Ok(())
+        });
+        Ok(changed.await?)
     }
 
     /// Applies the retention, and adds its errors to the outcome of the backups.
     pub(crate) async fn conclude(&self, stored: Result<Outcome, ApiError>) -> Result<Outcome, ApiError> {
+        let Ok(repository) = self.repository() else { return stored };
         // Without a prune after a failure, a shorter retention could not free a full repository.
         if stored.as_ref().is_err_and(|error| error.error_kind() != ErrorKind::Unavailable)
             && let Err(error) = self.prune(false).await
@@ -112,7 +131,8 @@ impl<'a> Attempt<'a> {
         }
         let (sent_bytes, of_guests) = stored?;
         let unpruned = self.prune(true).await.err().map(|it| format!("old ones were not deleted: {}", describe(&it)));
-        let damage = self.within(STALL_TIMEOUT, self.repository.damage(self.series())).await;
+        self.scheduler.check_points(&self.schedule, Ok(repository)).await;
+        let damage = self.within(STALL_TIMEOUT, repository.damage(self.series())).await;
         let damage =
             damage.unwrap_or_else(|error| Some(format!("earlier ones cannot be listed: {}", describe(&error))));
         let [damage, unpruned] =
@@ -121,25 +141,43 @@ impl<'a> Attempt<'a> {
         Ok((sent_bytes, errors.reduce(|all, next| format!("{all}; {next}"))))
     }
 
-    pub(crate) async fn back_up(&self) -> Result<Outcome, ApiError> {
-        let sent_bytes = self.complete_interrupted().await?;
+    /// Stores one subject, whose volumes are those of the schedule, and adds to `sent_bytes`. Returns its point, and what is wrong with that.
+    pub(crate) async fn back_up(
+        &self,
+        selected: &Selected,
+        sent_bytes: &mut u64,
+    ) -> Result<(Point, Option<ApiError>), ApiError> {
+        *sent_bytes += self.complete_interrupted().await?;
         let view = self.member.view();
-        let group = self.own_group(&view)?;
-        let withheld = plain::secrets(&view, plain::withheld(&view, &self.schedule), &[]);
+        let (group, withheld) =
+            (self.own_group(&view)?, plain::secrets(&view, plain::withheld(&view, &self.schedule), &[]));
         let withheld = withheld.map(|secrets| plain::refusal(self.name, &secrets));
-        if let Some(refusal) = withheld.clone().filter(|_| group.volumes.is_empty()) {
-            return Err(refusal);
+        withheld.clone().filter(|_| group.volumes.is_empty()).map_or(Ok(()), Err)?;
+        self.check_plain(&view, &group, selected.found.as_ref().map(|found| &found.guest))?;
+        drop(view);
+        let cut = self.scheduler.cut(selected, &group).await?;
+        let mut point = selected.point(&*self.member.newest_view().await?, &group, Some(&cut));
+        (point.name, point.schedule) = (label(&self.series(), self.task.attempt), Some(self.schedule.id));
+        *sent_bytes += self.store(self.task.attempt, &group).await?;
+        if let Some(guest) = cut.guest {
+            self.check_plain(&self.member.view(), &group, Some(&guest))?;
+            let added = self.repository()?.add_guest(point.name.clone(), guest, cut.consistency);
+            point.backup = Some(self.within(STALL_TIMEOUT, added).await?.to_string());
         }
-        let stored = if withheld.is_some() { "the other volumes" } else { "the volumes" };
-        let (bytes, fault) = match ScheduledGuest::of(&view, self.schedule.id).map_err(ClusterError::from)? {
-            Some(guest) => self.back_up_guest(&guest, &group).await?,
-            None => (self.back_up_volumes(&group).await?, withheld),
-        };
-        Ok((sent_bytes + bytes, fault.map(|error| format!("{stored} were backed up, but {}", describe(&error)))))
+        let key = PointKey::of_backup(self.schedule.id, selected.record.as_ref().map(|(id, _)| *id));
+        // A guest is restored from the last backup that has its definition.
+        let is_newest = |view: &MetaState| point.has_definition || key.get(view).is_none_or(|old| !old.has_definition);
+        let recorded = self.change(|view, records| {
+            if is_newest(view) {
+                key.set(view, records, Some(&point));
+            }
+        });
+        recorded.await?;
+        Ok((point, cut.fault.or(withheld)))
     }
 
     /// Stores the snapshots that an earlier attempt has left, and returns the bytes sent.
-    pub(crate) async fn complete_interrupted(&self) -> Result<u64, ApiError> {
+    async fn complete_interrupted(&self) -> Result<u64, ApiError> {
         let view = self.member.newest_view().await?;
         let Some(earlier) = snapshots::interrupted(&view, &self.schedule, self.task.attempt) else { return Ok(0) };
         match self.store(earlier, &self.group(earlier, &snapshots::volumes_with(&view, &self.schedule, earlier))).await
@@ -152,73 +190,6 @@ impl<'a> Attempt<'a> {
             }
             stored => stored,
         }
-    }
-
-    async fn back_up_volumes(&self, group: &Group) -> Result<u64, ApiError> {
-        group.create(&self.scheduler.serving).await?;
-        self.store(self.task.attempt, group).await
-    }
-
-    async fn back_up_guest(
-        &self,
-        scheduled: &ScheduledGuest,
-        group: &Group,
-    ) -> Result<(u64, Option<ApiError>), ApiError> {
-        let found = self.scheduler.locate_guest(&scheduled.domain, &group.volumes).await;
-        let found = match found.and_then(|found| found.guest.check_unlocked().map(|()| found)) {
-            Ok(found) => found,
-            Err(error) if scheduled.freeze == FreezeMode::Required => return Err(error),
-            Err(error) => return Ok((self.back_up_volumes(group).await?, Some(error))),
-        };
-        let StoredGuest { sent_bytes, fault, .. } = self.store_guest(scheduled, &found, group).await?;
-        // The schedule does not follow the guest's disks by itself: they are found by names, which an operator can change.
-        let omitted = found.guest.volumes.iter().find(|volume| !group.volumes.contains(&volume.id)).map(|volume| {
-            let text = format!("volume {} of guest {} is not in the schedule", volume.name, scheduled.domain);
-            let command = command!("backup schedule set {} --guest {}", self.name, scheduled.domain);
-            ApiError::new(ErrorKind::Invalid, text, &format!("add it with `{command}`"))
-        });
-        Ok((sent_bytes, fault.or(omitted)))
-    }
-
-    /// Has the guest's host create the snapshots, and stores them together with the guest's record.
-    pub(crate) async fn store_guest(
-        &self,
-        scheduled: &ScheduledGuest,
-        found: &Found,
-        group: &Group,
-    ) -> Result<StoredGuest, ApiError> {
-        self.check_plain(&self.member.view(), group, Some(&found.guest))?;
-        let is_required = scheduled.freeze == FreezeMode::Required;
-        let (consistency, not_frozen) = match self.scheduler.snapshot_on_host(found, scheduled, group).await {
-            Ok(consistency) => (consistency.ok_or_else(|| guests::runs_elsewhere(&scheduled.domain)), None),
-            Err(error) if is_required => return Err(error),
-            // A guest whose agent hangs must not stop the backups of its volumes.
-            Err(error) => {
-                if group.volume_names(&*self.member.newest_view().await?).is_err() {
-                    group.create(&self.scheduler.serving).await?;
-                }
-                (Ok(Consistency::Crash), Some(error))
-            }
-        };
-        // Its files must be from the time of the snapshots.
-        let (guest, unread) = match self.scheduler.read_guest(found.node, &found.guest.name, Detail::WithFiles).await {
-            Ok(guest) => (guest, None),
-            Err(error) => (found.guest.clone(), Some(error)),
-        };
-        let consistency = match consistency.and_then(|it| guest.check_unchanged(&found.guest).map(|()| it)) {
-            Ok(consistency) => consistency,
-            Err(error) if is_required => return Err(error),
-            Err(error) => {
-                let sent_bytes = self.store(self.task.attempt, group).await?;
-                return Ok(StoredGuest { sent_bytes, has_record: false, fault: Some(error) });
-            }
-        };
-        let sent_bytes = self.store(self.task.attempt, group).await?;
-        self.check_plain(&self.member.view(), group, Some(&guest))?;
-        let label = label(&self.series(), self.task.attempt);
-        self.within(STALL_TIMEOUT, self.repository.add_guest(label, guest.clone(), consistency)).await?;
-        let fault = not_frozen.or(unread).or_else(|| guest.naming_fault(&group.volumes)).or_else(|| guest.file_fault());
-        Ok(StoredGuest { sent_bytes, has_record: true, fault })
     }
 
     /// Refuses to store secrets without a key, unless the schedule allows that.
@@ -236,7 +207,7 @@ impl<'a> Attempt<'a> {
     }
 
     /// The snapshots to create. One that exists has data of an unknown time, and must not displace an older backup.
-    pub(crate) fn own_group(&self, view: &MetaState) -> Result<Group, ApiError> {
+    fn own_group(&self, view: &MetaState) -> Result<Group, ApiError> {
         let group = self.group(self.task.attempt, &volumes(view, &self.schedule));
         self.check_plain(view, &group, None)?;
         let Some(volume) = snapshots::volumes_with(view, &self.schedule, self.task.attempt).pop() else {
@@ -282,7 +253,8 @@ impl<'a> Attempt<'a> {
         self.check_plain(&view, group, None)?;
         drop(view);
         let snapshots = Snapshots { name: group.name.clone(), volumes, label: label(&self.series(), number) };
-        let sent_bytes = self.measure(STALL_TIMEOUT, |it| self.repository.store(snapshots, it)).await?;
+        let repository = self.repository()?;
+        let sent_bytes = self.measure(STALL_TIMEOUT, |it| repository.store(snapshots, it)).await?;
         // These snapshots are the next base.
         self.delete(&self.member.view(), number, ..number).await;
         Ok(sent_bytes)
@@ -299,7 +271,7 @@ impl<'a> Attempt<'a> {
     }
 
     async fn prune(&self, is_complete: bool) -> Result<(), ApiError> {
-        let (env, rule) = (&self.member.env, self.schedule.settings.rule);
+        let (env, rule) = (&self.member.env, rule(&self.member.view(), &self.schedule));
         if rule.keep == 0 {
             return Ok(());
         }
@@ -310,7 +282,7 @@ impl<'a> Attempt<'a> {
                 return Ok(());
             }
             // Guests succeed in different attempts, and their records show in which.
-            let is_per_guest = AllGuests::of(&view, self.schedule.id).is_some();
+            let has_all_guests = AllGuests::of(&view, self.schedule.id).is_some();
             let mut schedule = self.schedule.clone();
             schedule.settings.volumes = scheduled_volumes(&view, &self.schedule);
             let retention = Retention {
@@ -320,12 +292,11 @@ impl<'a> Attempt<'a> {
                 zone: Zone::of_backups(&view, self.schedule.id),
                 time: self.member.time(),
                 volumes: volumes(&view, &schedule).iter().map(|volume| volume.id).collect(),
-                previous: schedule.success.filter(|_| !is_per_guest).map(|success| success.attempt.number),
+                previous: schedule.success.filter(|_| !has_all_guests).map(|success| success.attempt.number),
                 current: self.task.attempt,
                 is_complete,
-                is_per_guest,
             };
-            if self.within(PRUNE_TIMEOUT, self.repository.prune(retention)).await? {
+            if self.within(PRUNE_TIMEOUT, self.repository()?.prune(retention)).await? {
                 return Ok(());
             }
             env.sleep(Duration::from_millis(env.random() % PRUNE_PAUSE_MILLIS)).await;

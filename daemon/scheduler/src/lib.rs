@@ -1,40 +1,52 @@
-//! Runs backup schedules (docs/design/management.md#scheduled-backups). [`xsan_control::backups`] decides; this crate carries out the result.
+//! Watches guests, and runs schedules (docs/design/guests.md). `xsan_control` decides; this crate carries out the result.
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | `schedules`, `check` | setting, running and removing a schedule, and the check of its repository on every host |
 //! | `leader` | starts the attempts that are due, and deletes the snapshots of removed schedules |
 //! | `tasks`, `meter` | the attempts that the job runner runs on this host, and their progress |
-//! | `attempt`, `all_guests`, `retention`, `verifier` | the work of an attempt |
-//! | `snapshots`, `guests`, `thaws` | its snapshots, and the freezing and thawing of guests |
+//! | `guests`, `watcher`, `thaws` | reach the guests of any host, keep their records current, and thaw them |
+//! | `run`, `cut`, `snapshots` | the subjects of an attempt, and their snapshots |
+//! | `points`, `state` | recovery points that stay in the cluster |
+//! | `attempt`, `retention`, `verifier`, `evidence` | those that are backups |
 //! | `repositories` | the repositories that jobs use |
 //! | `sources`, `inspection` | open and check the sources of instant restores and imports |
-//! | `runner`, `system` | the interface to repositories, and its implementation outside the simulator |
+//! | `runner`, `system`, `hypervisor` | the interfaces to repositories and guests, and their implementations outside the simulator |
 #![forbid(unsafe_code)]
 
-mod all_guests;
 mod attempt;
 mod check;
+mod cut;
+mod evidence;
 mod guests;
+mod hypervisor;
 mod inspection;
 mod leader;
 mod meter;
+mod points;
 mod repositories;
 mod retention;
+mod run;
 mod runner;
 mod scheduler;
 mod schedules;
 mod snapshots;
 mod sources;
+mod state;
 mod system;
 mod tasks;
 mod thaws;
 mod verifier;
+mod watcher;
 
+pub use cut::Selected;
 pub use inspection::Inspected;
 pub use meter::Meter;
+pub use points::Author;
 pub use repositories::NamedRepository;
 pub use retention::Retention;
-pub use runner::{Destination, Pending, Repository, Runner, Snapshots, Verified};
+pub use runner::{Destination, Hypervisor, Pending, Repository, Runner, Snapshots, Verified};
 pub use scheduler::{Scheduler, Task};
+pub use state::State;
 pub use system::SystemRunner;
+pub use watcher::Found;

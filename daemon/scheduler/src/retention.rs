@@ -1,11 +1,10 @@
 //! Which of a schedule's backups its retention deletes. They are ordered by attempt, because the hosts' clocks may be wrong.
 
-use raft_meta::Schedule;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_backup::{Backup, BackupId, GuestBackup, List};
-use xsan_backup_client::{Candidate, retained};
+use xsan_backup_client::{Candidate, identity_of, retained};
 use xsan_cluster::clock::ClusterTime;
-use xsan_cluster::schedule::kept_at;
+use xsan_cluster::schedule::{Rule, kept_at};
 use xsan_cluster::zone::Zone;
 use xsan_types::{ClusterId, VolumeId};
 
@@ -19,8 +18,8 @@ pub struct Retention {
     pub(crate) cluster: ClusterId,
     pub(crate) series: String,
     /// The numbers of backups to keep; `keep` is at least 1.
-    pub(crate) rule: Schedule,
-    /// Where its days and weeks begin.
+    pub(crate) rule: Rule,
+    /// Where its periods begin.
     pub(crate) zone: Zone,
     pub(crate) time: ClusterTime,
     /// The volumes that the schedule backs up now. The backups of others are kept.
@@ -31,8 +30,6 @@ pub struct Retention {
     pub(crate) current: u64,
     /// Whether this attempt has stored all its volumes.
     pub(crate) is_complete: bool,
-    /// Whether the rule also applies to each guest, as in a schedule for all guests.
-    pub(crate) is_per_guest: bool,
 }
 
 impl Retention {
@@ -43,7 +40,7 @@ impl Retention {
             let candidate = Candidate { made_at: backup.made_at, id: backup.id, is_intact: list.is_intact(backup) };
             volumes.entry(backup.volume).or_default().extend(self.number(backup).map(|number| (number, candidate)));
         }
-        let mut kept = if self.is_per_guest { self.needed_by_guests(list, guests) } else { BTreeSet::new() };
+        let mut kept = self.needed_by_guests(list, guests);
         kept.extend(volumes.values_mut().flat_map(|history| self.kept(history)));
         volumes.values().flatten().rev().map(|(_, backup)| backup.id).filter(|id| !kept.contains(id)).collect()
     }
@@ -53,16 +50,18 @@ impl Retention {
     fn needed_by_guests(&self, list: &List, guests: &[GuestBackup]) -> BTreeSet<BackupId> {
         let by_id: BTreeMap<BackupId, &Backup> = list.backups.iter().map(|backup| (backup.id, backup)).collect();
         let (mut histories, mut newest) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
-        for GuestBackup { id, name, disks: named, .. } in guests {
+        for GuestBackup { id, name, disks: named, platform, definition, .. } in guests {
+            // A renamed guest continues its history.
+            let name = identity_of(*platform, name, definition);
             let disks: Vec<&Backup> = named.iter().filter_map(|disk| by_id.get(&disk.backup).copied()).collect();
             let Some((number, made_at)) = disks.first().and_then(|it| Some((self.number(it)?, it.made_at))) else {
                 continue;
             };
             let is_intact = disks.len() == named.len() && disks.iter().all(|disk| list.is_intact(disk));
-            histories.entry(name).or_default().push((number, Candidate { made_at, id: *id, is_intact }));
+            histories.entry(name.clone()).or_default().push((number, Candidate { made_at, id: *id, is_intact }));
             // A new guest may have taken the name or number of a deleted one.
             for disk in disks.iter().filter(|_| is_intact) {
-                let known = newest.entry((name, disk.volume)).or_insert((number, *id));
+                let known = newest.entry((name.clone(), disk.volume)).or_insert((number, *id));
                 *known = (number, *id).max(*known);
             }
         }
@@ -115,20 +114,9 @@ mod tests {
         list: &List,
         guests: &[GuestBackup],
     ) -> Vec<u128> {
-        let (rule, volumes) = (Schedule { every_seconds: 60, keep: 2, daily: 0, weekly: 0 }, [VolumeId(1)].into());
+        let (rule, volumes) = (Rule { every_seconds: 60, keep: 2, ..Rule::default() }, [VolumeId(1)].into());
         let (cluster, series, zone, time) = (ClusterId(0), "s".into(), Zone::default(), ClusterTime::of_clock(100));
-        let it = Retention {
-            cluster,
-            series,
-            rule,
-            zone,
-            time,
-            volumes,
-            previous,
-            current,
-            is_complete,
-            is_per_guest: true,
-        };
+        let it = Retention { cluster, series, rule, zone, time, volumes, previous, current, is_complete };
         it.outdated(list, guests).iter().map(|id| id.0).collect()
     }
 

@@ -1,12 +1,15 @@
-//! The interface between the scheduler and backup repositories.
+//! The interfaces between the scheduler and what is outside the cluster: backup repositories, and the hypervisor.
 
 use crate::retention::Retention;
-use raft_meta::BackupSettings;
+use raft_meta::{BackupSettings, MetaState};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
+use std::sync::Arc;
 use xsan_api::{ApiError, VerifyDepth};
-use xsan_backup::{Consistency, OnProgress};
+use xsan_backup::{BackupId, Consistency, OnProgress};
 use xsan_backup_client::{Guest, Location};
+use xsan_cluster::backup_guests::ScheduledGuest;
+use xsan_cluster::points::Point;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::VolumeId;
 
@@ -52,12 +55,31 @@ pub trait Runner: Send + Sync + 'static {
     fn connect<'a>(&'a self, destination: &'a Destination) -> Pending<'a, Location>;
     /// Opens the repository for a schedule. If there is none, it is created only if `may_create`.
     fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>>;
-    /// The daemon's own admin socket. A simulated host has none, and no guests.
+    /// The hypervisor of this host.
+    fn hypervisor(&self) -> &dyn Hypervisor;
+    /// The daemon's own admin socket. A simulated host has none.
     fn admin_socket(&self) -> Option<&Path>;
     /// Where freezes are recorded.
     fn node_dir(&self) -> Option<&Path> {
         self.admin_socket()?.parent()
     }
+}
+
+/// The guests of this host. One that it does not have is the error `NotFound`.
+pub trait Hypervisor: Send + Sync {
+    /// A number that changes when a guest is defined, edited, started or stopped; `None` if no hypervisor is installed.
+    fn stamp(&self) -> BoxFuture<'_, Option<u64>>;
+    /// The names of all guests; `None` without a hypervisor.
+    fn list(&self) -> Pending<'_, Option<Vec<String>>>;
+    /// Reads these guests. With `with_files`, there is only one, and it gets its UEFI variables and the state of its TPM. `view` has the volumes.
+    fn describe(
+        &self,
+        view: Arc<MetaState>,
+        names: Vec<String>,
+        with_files: bool,
+    ) -> Pending<'_, Vec<Result<Guest, ApiError>>>;
+    /// Runs `snapshots` with the guest frozen if possible, and returns its state meanwhile.
+    fn while_frozen<'a>(&'a self, guest: &'a ScheduledGuest, snapshots: Pending<'a, ()>) -> Pending<'a, Consistency>;
 }
 
 /// The open repository of a schedule.
@@ -66,8 +88,10 @@ pub trait Repository: Send + Sync {
     fn id(&self) -> String;
     /// Backs up the snapshots, and returns the bytes sent. It neither creates nor deletes a snapshot.
     fn store(&self, snapshots: Snapshots, on_progress: OnProgress) -> Pending<'_, u64>;
-    /// Stores the definition of a guest whose disks are the backups with this label.
-    fn add_guest(&self, label: String, guest: Guest, consistency: Consistency) -> Pending<'_, ()>;
+    /// Stores the definition of a guest whose disks are the backups with this label, and returns the ID of that record.
+    fn add_guest(&self, label: String, guest: Guest, consistency: Consistency) -> Pending<'_, BackupId>;
+    /// For each of these points, why it cannot be restored, if that is known.
+    fn faults(&self, points: Vec<Point>) -> Pending<'_, Vec<Option<String>>>;
     /// Deletes the backups that are outdated. Returns false if another prune is running.
     fn prune(&self, retention: Retention) -> Pending<'_, bool>;
     /// Describes the backups of a series that a verification has marked as damaged.

@@ -3,6 +3,7 @@
 use crate::meter::Meter;
 use crate::runner::Runner;
 use crate::thaws::Thawer;
+use crate::watcher::Scans;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
@@ -14,12 +15,13 @@ use xsan_env::Mutex;
 use xsan_serving::Serving;
 use xsan_types::ErrorKind;
 
-/// The backup scheduler of a process.
+/// The scheduler of a process.
 pub struct Scheduler {
     pub(crate) member: Member,
     pub(crate) serving: Arc<Serving>,
     pub(crate) runner: OnceLock<Arc<dyn Runner>>,
     pub(crate) thawer: Arc<Thawer>,
+    pub(crate) scans: Scans,
     /// The tasks that an earlier process of this node was running.
     pub(crate) inherited: Vec<Task>,
     /// A task owns its meter.
@@ -57,6 +59,7 @@ impl Scheduler {
             serving: Arc::clone(serving),
             runner: OnceLock::new(),
             thawer,
+            scans: Scans::default(),
             inherited,
             meters: Mutex::default(),
         }

@@ -1,7 +1,8 @@
 //! Runs backups with this host's mounts, credentials and key files. It reads snapshots through the daemon's own sockets.
 
 use crate::retention::Retention;
-use crate::runner::{Destination, Pending, Repository, Runner, Snapshots, Verified};
+use crate::runner::{Destination, Hypervisor, Pending, Repository, Runner, Snapshots, Verified};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,12 +11,13 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use xsan_api::client::{Client, ClientError};
 use xsan_api::text::counted;
 use xsan_api::{ApiError, SnapshotInfo, VerifyDepth};
-use xsan_backup::{Background, Backup, Consistency, Depth, List, OnProgress, Place, Progress};
+use xsan_backup::{Background, Backup, BackupId, Consistency, Depth, List, OnProgress, Place, Progress};
 use xsan_backup_client::{
-    Guest, Location, Observer, Prune, PruneOptions, Restore, Store, Transfer, count_damaged, parse_place, read_key,
-    series, verify_remaining,
+    Catalog, Guest, Location, Observer, Prune, PruneOptions, Restore, Store, Transfer, count_damaged, parse_place,
+    read_key, series, verify_remaining,
 };
 use xsan_cluster::ClusterError;
+use xsan_cluster::points::Point;
 use xsan_env::{Env, Moment, quote};
 use xsan_types::{ClusterId, ErrorKind, VolumeId};
 
@@ -76,16 +78,23 @@ pub(crate) async fn open(runner: &dyn Runner, destination: &Destination, may_cre
 
 /// The [`Runner`] of a daemon.
 pub struct SystemRunner {
-    env: Env,
-    admin_socket: PathBuf,
+    pub(crate) env: Env,
+    pub(crate) admin_socket: PathBuf,
     cluster: ClusterId,
     key_reads: Arc<Semaphore>,
+    pub(crate) status: crate::hypervisor::KnownStatus,
 }
 
 impl SystemRunner {
     /// `admin_socket` is that of this process, in its directory.
     pub fn new(env: &Env, cluster: ClusterId, admin_socket: PathBuf) -> Self {
-        Self { env: env.clone(), admin_socket, cluster, key_reads: Arc::new(Semaphore::new(KEY_READS_MAX)) }
+        Self {
+            env: env.clone(),
+            admin_socket,
+            cluster,
+            key_reads: Arc::new(Semaphore::new(KEY_READS_MAX)),
+            status: Mutex::default(),
+        }
     }
 }
 
@@ -115,6 +124,10 @@ impl Runner for SystemRunner {
             let store = open(self, destination, may_create).await?;
             Ok(Box::new(OpenRepository::new(store, self.cluster, &self.admin_socket)) as Box<dyn Repository>)
         })
+    }
+
+    fn hypervisor(&self) -> &dyn Hypervisor {
+        self
     }
 
     fn admin_socket(&self) -> Option<&Path> {
@@ -202,7 +215,7 @@ impl OpenRepository {
     }
 }
 
-pub(crate) fn parse_id(text: &str) -> Result<xsan_backup::BackupId, ApiError> {
+pub(crate) fn parse_id(text: &str) -> Result<BackupId, ApiError> {
     text.parse().map_err(|_| ApiError::new(ErrorKind::Invalid, "the ID of the backup is invalid", ""))
 }
 
@@ -237,11 +250,33 @@ impl Repository for OpenRepository {
         })
     }
 
-    fn add_guest(&self, label: String, guest: Guest, consistency: Consistency) -> Pending<'_, ()> {
+    fn add_guest(&self, label: String, guest: Guest, consistency: Consistency) -> Pending<'_, BackupId> {
         self.run(|this| async move {
             let is_own = |backup: &&Backup| backup.cluster == this.cluster && backup.label.as_ref() == Some(&label);
             let backups: Vec<Backup> = this.listing().await?.list.backups.iter().filter(is_own).cloned().collect();
-            Ok(guest.store(&this.store, this.cluster, &backups, consistency).await.map(drop)?)
+            Ok(guest.store(&this.store, this.cluster, &backups, consistency).await?.id)
+        })
+    }
+
+    fn faults(&self, points: Vec<Point>) -> Pending<'_, Vec<Option<String>>> {
+        self.run(|this| async move {
+            let (Catalog { list, guests, .. }, mut faults) = (Catalog::read(&this.store).await?, Vec::new());
+            let intact = list.backups.iter().filter(|it| it.cluster == this.cluster && list.is_intact(it));
+            let intact = BTreeSet::from_iter(intact.filter_map(|it| Some((it.label.as_ref()?, it.volume))));
+            let guests = BTreeMap::from_iter(guests.backups.iter().map(|guest| (guest.id.to_string(), guest)));
+            for point in &points {
+                let mut is_intact = point.volumes.keys().all(|volume| intact.contains(&(&point.name, *volume)));
+                match point.backup.as_ref().map(|id| guests.get(id)) {
+                    Some(Some(guest)) => {
+                        let files = this.store.repository.guest_files(guest).await;
+                        is_intact &= files.map_err(|error| this.store.error(&error))?.is_ok();
+                    }
+                    Some(None) => is_intact = false,
+                    None => {}
+                }
+                faults.push((!is_intact).then(|| "the newest backup is damaged or was deleted".to_owned()));
+            }
+            Ok(faults)
         })
     }
 

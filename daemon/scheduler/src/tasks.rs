@@ -4,7 +4,7 @@ use crate::attempt::{Attempt, Outcome, describe};
 use crate::meter::Meter;
 use crate::runner::Runner;
 use crate::scheduler::{Scheduler, Task};
-use crate::{all_guests, leader, sources, verifier};
+use crate::{leader, run, sources, verifier};
 use futures::FutureExt;
 use raft_meta::{BackupCommand, BackupSchedule, Name};
 use std::panic::AssertUnwindSafe;
@@ -12,28 +12,33 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::ApiError;
 use xsan_cluster::ClusterError;
-use xsan_cluster::backup_tasks::{AllGuests, Verification};
+use xsan_cluster::backup_tasks::Verification;
 use xsan_cluster::report::BackupProgress;
 use xsan_env::runtime::TaskHandle;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 async fn back_up_and_prune(attempt: Attempt<'_>) -> Result<Outcome, ApiError> {
-    let stored = match AllGuests::of(&attempt.member.view(), attempt.schedule.id) {
-        Some(all) => Box::pin(all_guests::run(&attempt, all)).await,
-        None => attempt.back_up().await,
-    };
+    let stored = Box::pin(run::run(&attempt)).await;
     attempt.conclude(stored).await
 }
 
 impl Scheduler {
-    /// Starts to assign the attempts that are due, and to thaw guests.
-    pub fn start_schedules(&self, runner: Arc<dyn Runner>) -> TaskHandle {
+    /// Starts to assign the attempts that are due, to watch and thaw guests, and to check repositories.
+    pub fn start_schedules(self: &Arc<Self>, runner: Arc<dyn Runner>) -> TaskHandle {
         let (member, runner) = (self.member.clone(), self.runner.get_or_init(|| runner));
         self.serving.sources().open_with(sources::opener(&member.env, runner));
         let thaws = runner.node_dir().map(|dir| Arc::clone(&self.thawer).run(dir.to_owned()));
-        let work = futures::future::join(leader::run(member), futures::future::OptionFuture::from(thaws));
-        self.member.env.spawn("backup schedules", work.map(drop))
+        let (this, thaws) = (Arc::clone(self), futures::future::OptionFuture::from(thaws));
+        self.member.env.spawn("schedules", async move {
+            futures::future::join4(
+                leader::run(member),
+                thaws,
+                Box::pin(this.watch()),
+                Box::pin(this.check_repositories()),
+            )
+            .await;
+        })
     }
 
     /// The progress of the attempts that this process runs.
@@ -72,7 +77,8 @@ impl Scheduler {
             Err(error) => (None, Some(error)),
         };
         match &error {
-            Some(error) => tracing::warn!(schedule = %name, error, "a scheduled backup failed"),
+            Some(error) => tracing::warn!(schedule = %name, error, "a run of a schedule failed"),
+            None if schedule.settings.is_local() => {}
             None => tracing::info!(schedule = %name, sent_bytes, "stored a scheduled backup"),
         }
         let seconds = u32::try_from(self.member.env.now().since(began).as_secs()).unwrap_or(u32::MAX);
@@ -104,7 +110,13 @@ impl Scheduler {
     ) -> Result<T, String> {
         // The attempt may have caused the restart, so it is not repeated without the backoff.
         if self.inherited.contains(&task) {
-            let noun = if task.is_verification { "verification" } else { "backup" };
+            let noun = if task.is_verification {
+                "verification"
+            } else if schedule.settings.is_local() {
+                "run"
+            } else {
+                "backup"
+            };
             return Err(format!("the daemon restarted during the {noun}"));
         }
         let meter = Meter::new(&self.member.env);

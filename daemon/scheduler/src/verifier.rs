@@ -14,7 +14,8 @@ use xsan_types::{ErrorKind, VolumeId};
 const STALL_TIMEOUT: Duration = Duration::from_hours(2);
 
 pub(crate) async fn run(attempt: Attempt<'_>) -> Result<VerificationResult, ApiError> {
-    let Attempt { member, task, name, ref schedule, ref repository, .. } = attempt;
+    let (Attempt { member, task, name, schedule, .. }, repository) = (&attempt, attempt.repository()?);
+    let task = *task;
     let Some(Verification { depth, pass: Some(mut pass), .. }) = Verification::of(&member.view(), schedule.id) else {
         return Err(ClusterError::from(MetaError::Outdated).into());
     };
@@ -27,6 +28,7 @@ pub(crate) async fn run(attempt: Attempt<'_>) -> Result<VerificationResult, ApiE
         update(member, task, |it| (it.pass, it.failure) = (Some(pass), None)).await?;
     }
     let damaged = attempt.measure(STALL_TIMEOUT, |_| repository.count_damaged(attempt.series())).await?;
+    attempt.scheduler.check_points(schedule, Ok(repository)).await;
     let (view, started_millis, backups) = (member.view(), pass.started_millis, pass.backups);
     if backups == 0 && damaged == 0 && !scheduled_volumes(&view, schedule).is_empty() {
         let text = format!("{} has no backup of this schedule", schedule.settings.place);
@@ -35,7 +37,7 @@ pub(crate) async fn run(attempt: Attempt<'_>) -> Result<VerificationResult, ApiE
     }
     // The next backup does not build on a damaged one. Every run prunes, so known damage does not cause another.
     if damaged > Verification::of(&view, schedule.id).and_then(|it| it.result).map_or(0, |result| result.damaged) {
-        member.propose(BackupCommand::Request { name: name.clone() }.into()).await?;
+        member.propose(BackupCommand::Request { name: (*name).clone() }.into()).await?;
     }
     Ok(VerificationResult { attempt: task.attempt, started_millis, depth, backups, damaged })
 }

@@ -3,7 +3,7 @@
 //! The guard belongs to the task, so operations that background work also uses need not pass it on.
 
 use raft_meta::ownership::OwnershipCommand;
-use raft_meta::{Command, MetaState};
+use raft_meta::{Batch, Command, Incomplete, IncompleteCommand, MetaState};
 use std::collections::BTreeMap;
 use xsan_cluster::{ClusterError, refused};
 use xsan_types::{ErrorKind, VolumeId};
@@ -18,12 +18,13 @@ pub struct Guard {
     volume: VolumeId,
     pub(crate) admissions: u64,
     is_unused: bool,
+    mark: Option<u64>,
 }
 
 impl Guard {
     /// Expects this value of the admission counter.
     pub fn new(volume: VolumeId, admissions: u64) -> Self {
-        Self { volume, admissions, is_unused: false }
+        Self { volume, admissions, is_unused: false, mark: None }
     }
 
     /// That of the running command, if it concerns this volume.
@@ -41,10 +42,21 @@ impl Guard {
         Self { is_unused: true, ..self }
     }
 
+    /// Also expects that the volume has the mark of a guest's rollback with this token.
+    #[must_use]
+    pub fn while_marked(self, token: u64) -> Self {
+        Self { mark: Some(token), ..self }
+    }
+
     /// The step that makes its batch fail otherwise.
     pub fn condition(self) -> Command {
-        let Self { volume, admissions, is_unused } = self;
-        OwnershipCommand::Expect { volume, admissions, is_unused }.into()
+        let Self { volume, admissions, is_unused, mark } = self;
+        let marked = mark.map(|token| {
+            let same = Incomplete { token, operation: xsan_api::GUEST_ROLLBACK.to_owned() };
+            IncompleteCommand::Mark { volume, mark: same, replaces: mark }.into()
+        });
+        Batch::from_iter([OwnershipCommand::Expect { volume, admissions, is_unused }.into()].into_iter().chain(marked))
+            .into()
     }
 
     /// Checks it against a view that is at least as new as its counter.

@@ -52,6 +52,9 @@ pub(crate) fn check(view: &MetaState, export: &str) -> Result<(), OpenError> {
     if let Some(Err(error)) = view.volume_named(name).map(|volume| replicas::refuse(view, volume.id)) {
         return Err(OpenError::Unavailable(format!("{error}; {}", error.next_step().unwrap_or_default())));
     }
+    if view.volume_named(name).is_some_and(|volume| xsan_cluster::points::is_state_volume(view, volume.id)) {
+        return Err(OpenError::NotFound);
+    }
     let mark = view.volume_named(name).and_then(|volume| view.incomplete(volume.id));
     match mark {
         None if name == export => Ok(()),

@@ -2,7 +2,7 @@
 //! flattening clones.
 
 use crate::volumes::{Attached, VolumeCursor, VolumeManager};
-use raft_meta::{Command, Consensus, MetaError, MetaState, Name, PinId, Schedule, Snapshot, SnapshotCommand};
+use raft_meta::{Command, Consensus, MetaError, MetaState, Name, PinId, Snapshot, SnapshotCommand};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use xsan_api::text::name_of_time;
 use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::mapped::snapshot_device;
-use xsan_cluster::schedule::{due_in, outdated};
+use xsan_cluster::schedule::{Rule, due_in, outdated, rule_of_volume};
 use xsan_cluster::zone::Zone;
 use xsan_cluster::{ClusterError, Member, refused};
 use xsan_env::{Env, Moment};
@@ -88,8 +88,8 @@ pub async fn follow(volumes: VolumeManager, cluster: Option<Member>) {
             let is_skipped =
                 attached.is_for_repair() || view.incomplete(attached.id).is_some() || view.is_replica(attached.id);
             let is_skipped = is_skipped || xsan_cluster::sources::job_of(&view, attached.id).is_some();
-            if let Some(schedule) = view.schedules.get(&attached.id).filter(|_| !is_skipped) {
-                let due = run_schedule(&volumes, &cluster, &attached, *schedule);
+            if let Some(schedule) = rule_of_volume(&view, attached.id).filter(|_| !is_skipped) {
+                let due = run_schedule(&volumes, &cluster, &attached, schedule);
                 next = next.into_iter().chain([now.after(due)]).min();
             }
             if view.is_clone(attached.id) {
@@ -130,7 +130,7 @@ fn run_schedule(
     volumes: &VolumeManager,
     cluster: &Option<Member>,
     attached: &Arc<Attached>,
-    schedule: Schedule,
+    schedule: Rule,
 ) -> Duration {
     let now_millis = cluster.as_ref().map_or_else(|| volumes.env().wall_millis(), |member| member.time().millis);
     let due = due_in(&schedule, &snapshots_of(&volumes.view(), attached.id), now_millis);
@@ -159,7 +159,7 @@ async fn snapshot_on_schedule(
     volumes: &VolumeManager,
     cluster: &Option<Member>,
     attached: &Attached,
-    schedule: Schedule,
+    schedule: Rule,
 ) -> Result<(), ClusterError> {
     let (volume, meta) = (attached.id, volumes.meta());
     let recorded_time = || async {
@@ -187,7 +187,7 @@ async fn snapshot_on_schedule(
     meta.propose(Command::Snapshot(SnapshotCommand::Name { pins, snapshot })).await?;
     let view = meta.view();
     // The retention may have been extended meanwhile.
-    let Some(schedule) = view.schedules.get(&volume).copied() else { return Ok(()) };
+    let Some(schedule) = rule_of_volume(&view, volume) else { return Ok(()) };
     let known = snapshots_of(&view, volume);
     let is_unmapped = |name: &Name| snapshot_device(&meta.view(), volume, Some(name.as_str())).is_none();
     let unneeded = match repeated(volumes, volume, &known).await?.filter(is_unmapped) {

@@ -66,6 +66,7 @@ impl Daemons {
 
     fn run(&mut self, node: usize, mut command: Command, stdin: Stdio) -> Result<()> {
         command.arg("--config").arg(self.config(node)).env("NO_COLOR", "1");
+        crate::hide_guests(&mut command);
         let process = Background::start_with(&mut command, &self.dir(node).join("xsan.log"), stdin)?;
         self.processes.insert(node, process);
         Ok(())

@@ -42,6 +42,7 @@ impl Dev {
     #[must_use]
     pub fn command(&self, mut program: Command) -> Command {
         program.args(["dev", "--dir"]).arg(&self.dir).args(&self.options).env("NO_COLOR", "1");
+        crate::hide_guests(&mut program);
         program
     }
 

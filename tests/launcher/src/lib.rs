@@ -34,3 +34,11 @@ pub fn last_lines(text: &str, count: usize) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
+
+/// Keeps a daemon from watching the guests of the machine that runs it, unless the caller has given it a hypervisor.
+fn hide_guests(daemon: &mut std::process::Command) {
+    const ROOT: &str = "XSAN_HYPERVISOR_ROOT";
+    if daemon.get_envs().all(|(name, _)| name != ROOT) {
+        daemon.env(ROOT, "/nonexistent");
+    }
+}

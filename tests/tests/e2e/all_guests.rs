@@ -14,12 +14,17 @@ use xsan_tests::{Cluster, Outcome, eventually};
 const MIB: usize = 1 << 20;
 const UUID: &str = "11111111-1111-4111-8111-111111111111";
 
-/// Each guest is a file `NAME.xml`. It runs if `NAME.runs` exists, and is unreadable while `NAME.broken` exists.
+/// Each guest is a file `NAME.xml`. It runs if `NAME.runs` exists, and is unreadable while `NAME.broken` exists. A
+/// definition goes to the file `defined`, and also becomes a guest if `defines` exists.
 const VIRSH: &str = r#"#!/bin/sh
 cd "${0%/*}" || exit
 case $1 in
-  list) for file in *.xml; do echo "${file%.xml}"; done; exit ;;
-  define) cat "$3" >defined; exit ;;
+  list) for file in *.xml; do [ -e "$file" ] && echo "${file%.xml}"; done; exit 0 ;;
+  define)
+    [ -e refuses ] && { echo 'error: it is refused' >&2; exit 1; }
+    cat "$3" >defined
+    [ -e defines ] && cp defined "$(sed -n 's/.*<name>\([^<]*\)<.*/\1/p' defined).xml"
+    exit 0 ;;
 esac
 [ -e "$3.xml" ] || { echo "error: failed to get domain '$3'" >&2; exit 1; }
 [ -e "$3.broken" ] && { echo 'error: it is broken' >&2; exit 1; }
@@ -32,9 +37,9 @@ esac
 "#;
 
 /// A cluster whose hypervisor has its files under `root`.
-struct Site {
-    cluster: Cluster,
-    root: PathBuf,
+pub(crate) struct Site {
+    pub cluster: Cluster,
+    pub root: PathBuf,
     environment: [(&'static str, String); 2],
 }
 
@@ -50,39 +55,39 @@ impl Site {
         Self { cluster, root, environment }
     }
 
-    fn with_libvirt() -> Self {
+    pub fn with_libvirt() -> Self {
         let site = Self::new();
         site.write("virsh", VIRSH);
         std::fs::set_permissions(site.root.join("virsh"), PermissionsExt::from_mode(0o755)).expect("a program");
         site
     }
 
-    fn write(&self, file: &str, content: impl AsRef<[u8]>) {
+    pub fn write(&self, file: &str, content: impl AsRef<[u8]>) {
         let path = self.root.join(file);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
         std::fs::write(path, content).expect("a file");
     }
 
-    fn read(&self, file: &str) -> String {
+    pub fn read(&self, file: &str) -> String {
         std::fs::read_to_string(self.root.join(file)).unwrap_or_default()
     }
 
-    fn remove(&self, file: &str) {
+    pub fn remove(&self, file: &str) {
         std::fs::remove_file(self.root.join(file)).expect("a file");
     }
 
-    fn run(&self, words: &str) -> Outcome {
+    pub fn run(&self, words: &str) -> Outcome {
         outcome(self.cluster.client().args(words.split(' ')).current_dir(&self.root).envs(self.environment.clone()))
     }
 
-    fn ok(&self, words: &str) -> Value {
+    pub fn ok(&self, words: &str) -> Value {
         let done = self.run(words);
         assert_eq!(done.code, 0, "{words}: {done:?}");
         done.json()
     }
 
     /// Defines a libvirt guest, and creates its volumes unless they exist.
-    fn define(&self, name: &str, volumes: &[&str], head: &str, devices: &str) {
+    pub fn define(&self, name: &str, volumes: &[&str], head: &str, devices: &str) {
         let disk = |(volume, target): (&&str, &str)| {
             self.run(&format!("volume create {volume} --size 8MiB"));
             self.ok(&format!("virt xml {volume} --target {target}"))["xml"].as_str().expect("a disk").to_owned()
@@ -109,7 +114,7 @@ impl Site {
         names
     }
 
-    fn health(&self) -> String {
+    pub fn health(&self) -> String {
         self.run("health").stdout
     }
 }
@@ -130,7 +135,8 @@ fn one_schedule_follows_all_guests_and_one_failure_stops_no_other() {
     assert_eq!((site.stored(), site.read("log")), (vec!["db".into(), "old".into()], "freeze db\nthaw db\n".into()));
     // Both guests lack vdc, but db has a backup of the rest and need not be excluded.
     let (health, advice) = (site.run("health"), "backup schedule set all --exclude scratch --exclude plain");
-    let words = ["guest plain", "guest db", "vdc", &format!("{advice}`")];
+    let words = ["guest plain", "vdc", &format!("{advice}`")];
+    assert!(health.has_problem("PROTECTION_GAP", "db", &["vdc"]), "{health:?}");
     assert!(health.has_problem("BACKUP_GUEST_SKIPPED", "all", &words), "{health:?}");
     site.ok(advice);
 

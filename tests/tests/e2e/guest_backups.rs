@@ -231,13 +231,11 @@ async fn a_schedule_freezes_its_guest_and_stores_its_definition() {
     assert_eq!(guest.ok("backup definition web1 --from repository")["xml"], guest.read("domain.xml"));
 
     std::fs::write(guest.dir.join("no-agent"), "").expect("a file");
-    guest.ok("backup schedule set web sys");
-    assert!(run().stderr.contains("volume data of guest web1 is not in the schedule"));
+    guest.cluster.ok(&["volume", "rename", "data", "other"]);
+    assert!(run().stderr.contains("its volume data was renamed or deleted"));
     let listed = guest.ok("backup list repository --guests");
     let states = [0, 1, 2].map(|number| listed[number]["consistency"].as_str());
     assert_eq!(states, [Some("frozen"), Some("crash-consistent"), None], "the last complete one stays: {listed}");
-    guest.cluster.ok(&["volume", "rename", "data", "other"]);
-    assert!(run().stderr.contains("its volume data was renamed or deleted"));
     assert!(guest.cluster.run(&["health"]).stdout.contains("disk vdb of guest web1 is not in the guest's backup"));
     guest.ok("backup schedule set web --freeze required");
     assert!(run().stderr.contains("no guest agent"));

@@ -42,6 +42,7 @@ mod file_systems;
 mod full;
 mod give_up;
 mod guest_backups;
+mod guests;
 mod health;
 mod homes;
 mod hosts;

@@ -129,6 +129,18 @@ impl Destination {
         Ok(this)
     }
 
+    /// Discards the content, gives the volume `size` bytes, and leaves the mark to the caller.
+    pub async fn clear(mut self, size: u64) -> Result<(), Error> {
+        if size != self.volume.size {
+            self.resize(size).await?;
+        }
+        let mut disk = retry(|| self.connect()).await?;
+        empty(&mut disk).await.map_err(|cause| of_volume(&self.volume.name, &cause))?;
+        self.disk = Some(disk);
+        self.close().await;
+        Ok(())
+    }
+
     /// Disconnects, and leaves the mark to the caller.
     pub async fn close(mut self) {
         self.disconnect().await;

@@ -4,10 +4,12 @@
 mod freezes;
 mod host_files;
 mod lock;
+mod stamp;
 
 pub use freezes::FreezeRecord;
 pub(crate) use host_files::{LibvirtFiles, NewFiles, already_exists, root};
 pub(crate) use lock::BackupLock;
+pub use stamp::guests_stamp;
 
 use std::io;
 

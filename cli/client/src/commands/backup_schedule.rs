@@ -83,20 +83,16 @@ pub struct SetArgs {
     /// Time of day of a backup, in the schedule's time zone. Without it, a new schedule starts at once.
     #[arg(long, value_parser = time_of_day, value_name = "HH:MM")]
     at: Option<u32>,
-    /// Time zone of --at, --daily and --weekly, for example Europe/Berlin. Default for a new schedule: UTC.
+    /// Time zone of --at and of the retention, for example Europe/Berlin. Default for a new schedule: UTC.
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
     /// Keep this many of the newest backups. Without any retention option, all are kept.
     #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
     keep: Option<u32>,
-    /// Also keep the last backup of each day, for this many days.
-    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
-    daily: Option<u32>,
-    /// Also keep the last backup of each week, for this many weeks.
-    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
-    weekly: Option<u32>,
+    #[command(flatten)]
+    periods: super::retention::Periods,
     /// Stop deleting old backups.
-    #[arg(long, conflicts_with_all = ["keep", "daily", "weekly"])]
+    #[arg(long, conflicts_with_all = ["keep", "daily", "weekly", "monthly", "yearly"])]
     keep_all: bool,
     /// File with the encryption key, at the same path on every node.
     #[arg(long, value_parser = absolute, value_name = "FILE")]
@@ -113,7 +109,10 @@ pub struct SetArgs {
     /// Run backups on any node. This is the default.
     #[arg(long, conflicts_with = "nodes")]
     all_nodes: bool,
-    /// Freeze this guest for the snapshots, and store its definition. Its volumes are added to the schedule.
+    /// Back up the volumes that have this label at each run, from one instant.
+    #[arg(long, value_name = "KEY[=VALUE]", conflicts_with_all = ["volumes", "guest", "all_guests"])]
+    label: Option<String>,
+    /// Back up this guest, with the disks that it has at each run. The schedule follows it when it is renamed or restored.
     #[arg(long, value_parser = NonEmptyStringValueParser::new(), value_name = "GUEST")]
     guest: Option<String>,
     /// Back up only the volumes from now on.
@@ -207,8 +206,11 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         time_zone: args.time_zone,
         // As in `backup prune`, the newest backup is always kept.
         keep: args.keep.map(|keep| keep.max(1)).or(reset),
-        daily: args.daily.or(reset),
-        weekly: args.weekly.or(reset),
+        daily: args.periods.daily.or(reset),
+        weekly: args.periods.weekly.or(reset),
+        monthly: args.periods.monthly.or(reset),
+        yearly: args.periods.yearly.or(reset),
+        volume_label: args.label,
         key_file: args.key_file.or(args.no_key_file.then(String::new)).or(named_key),
         allow_plain: args.allow_plain.then_some(true),
         nodes: Some(args.nodes).filter(|nodes| args.all_nodes || !nodes.is_empty()),
@@ -224,7 +226,12 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     if let Some(old) = old {
         let command = command!("backup schedule set {}", args.name);
         let zones = [old.time_zone.as_deref(), set.schedule.time_zone.as_deref()];
-        super::retention::warn_of_change("backups", &command, [&old, &set.schedule].map(rule), zones);
+        super::retention::warn_of_change(
+            "backups",
+            &command,
+            [&old, &set.schedule].map(BackupScheduleInfo::rule),
+            zones,
+        );
     }
     output::show(output, &set, || show(&set.schedule));
     super::warnings::warn_of(client, HealthCode::BACKUP_UNENCRYPTED, &args.name).await;
@@ -241,11 +248,6 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         );
     }
     Ok(())
-}
-
-fn rule(info: &BackupScheduleInfo) -> xsan_api::SetSchedule {
-    let &BackupScheduleInfo { every_seconds, keep, daily, weekly, .. } = info;
-    xsan_api::SetSchedule { every_seconds, keep, daily, weekly }
 }
 
 async fn find(client: &Client, name: &str) -> Result<BackupScheduleInfo, Failure> {
@@ -266,7 +268,7 @@ async fn wait_for(client: &Client, name: &str, attempt: u64) -> Result<BackupRun
         if let Some(success) = info.last_success.filter(|it| is_complete && it.attempt >= attempt) {
             return Ok(success);
         }
-        if info.volumes.is_empty() && !info.all_guests {
+        if info.volumes.is_empty() && info.freeze.is_none() && info.volume_label.is_none() {
             return Err(refused("unavailable", format!("schedule {name} has no volume left"), "see `xsan health`"));
         }
         if let Some(reason) = info.waits_for.as_ref().filter(|_| info.next_millis.is_none()) {
@@ -317,7 +319,7 @@ fn verdict(result: &VerificationResult) -> String {
     format!("the {} verification of {checked} at {time} found {found}", result.depth)
 }
 
-fn state(info: &BackupScheduleInfo) -> String {
+pub(super) fn state(info: &BackupScheduleInfo) -> String {
     let activity = match (&info.running, &info.waits_for, info.next_millis) {
         (Some(run), ..) => format!("running on {}", run.node),
         (_, Some(reason), _) => format!("waiting: {reason}"),
@@ -346,6 +348,7 @@ fn show(info: &BackupScheduleInfo) {
     if !info.all_guests {
         line!("volumes       {}", info.volumes.join(", "));
     }
+    info.volume_label.iter().for_each(|label| line!("label         {label}"));
     info.skipped.iter().for_each(|volume| line!("skipped       {} ({})", volume.name, volume.reason));
     let frozen = match info.freeze.unwrap_or_default() {
         FreezeMode::IfPossible => "frozen if possible",
@@ -372,7 +375,7 @@ fn show(info: &BackupScheduleInfo) {
     line!("time zone     {}", info.time_zone.as_deref().unwrap_or("UTC"));
     match info.keep {
         0 => line!("retention     all backups are kept"),
-        keep => line!("retention     {keep} newest, {} daily, {} weekly", info.daily, info.weekly),
+        _ => line!("retention     {}", info.rule().retention_in_text()),
     }
     line!("nodes         {}", if info.nodes.is_empty() { "all".to_owned() } else { info.nodes.join(", ") });
     line!("state         {}", state(info));

@@ -4,17 +4,21 @@ use super::arguments::{name, seconds};
 use super::{Failure, Output, output};
 use crate::output::{Column, line, number, text};
 use clap::Args;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{DeviceLatency, Explanation, latency_in_words as in_words};
+use xsan_api::{DeviceLatency, Explanation, GuestDiskInfo, GuestInfo, latency_in_words as in_words};
 use xsan_env::os;
 
 #[derive(Debug, Args)]
 pub struct ExplainArgs {
-    /// Volume name.
-    #[arg(value_parser = name)]
-    volume: String,
+    /// A volume, or else a guest.
+    #[arg(value_parser = name, required_unless_present = "guest")]
+    volume: Option<String>,
+    /// Explain each volume of this guest.
+    #[arg(long, conflicts_with = "volume")]
+    guest: Option<String>,
     /// How long to measure, for example 30s or 1m.
     #[arg(long = "for", value_name = "TIME", default_value = "10s", value_parser = seconds)]
     seconds: u32,
@@ -22,13 +26,37 @@ pub struct ExplainArgs {
 
 pub async fn run(client: &Client, args: ExplainArgs, output: Output) -> Result<(), Failure> {
     let before = client.status().await?;
-    before.volume(&args.volume)?;
+    let guest = match (&args.volume, &args.guest) {
+        (Some(name), _) if let Err(error) = before.volume(name) => {
+            Some(GuestInfo::find(&before.guests, name).or(Err(error))?)
+        }
+        (_, guest) => guest.as_ref().map(|name| GuestInfo::find(&before.guests, name)).transpose()?,
+    };
     if output == Output::Text {
         output::remark(&format!("measuring for {}", output::duration(args.seconds.into())));
     }
     os::OsRuntime::current().sleep(Duration::from_secs(args.seconds.into())).await;
-    let found = Explanation::between(&before, &client.status().await?, &args.volume)?;
-    output::show(output, &found, || print(&found));
+    let after = client.status().await?;
+    let Some(guest) = guest else {
+        let found = Explanation::between(&before, &after, &args.volume.unwrap_or_default())?;
+        output::show(output, &found, || print(&found));
+        return Ok(());
+    };
+    let explain = |disk: &GuestDiskInfo| (disk.volume.clone(), Explanation::between(&before, &after, &disk.volume));
+    let (mut found, mut last_error) = (BTreeMap::new(), None);
+    for (volume, explained) in guest.disks.iter().map(explain) {
+        match explained {
+            Ok(explanation) => drop(found.insert(volume, explanation)),
+            Err(error) => output::remark(&last_error.insert(error).message),
+        }
+    }
+    last_error.filter(|_| found.is_empty()).map_or(Ok(()), Err)?;
+    output::show(output, &found, || {
+        for (volume, explanation) in &found {
+            line!("volume {volume}");
+            print(explanation);
+        }
+    });
     Ok(())
 }
 

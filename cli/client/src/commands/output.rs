@@ -6,7 +6,7 @@ pub use crate::output::*;
 use xsan_api::text::{counted, time_of};
 use xsan_api::{
     ClusterStatus, DeviceInfo, Event, HealthCode, Labels, MoveStatus, NodeStatus, ObjectCondition, Outlook, PoolStatus,
-    Problem, RepairWait, SetSchedule, SnapshotInfo, TokenInfo, VolumeInfo,
+    Problem, RepairWait, SnapshotInfo, TokenInfo, VolumeInfo,
 };
 use xsan_api::{command, unusable_capacity};
 use xsan_types::format_bytes;
@@ -491,10 +491,10 @@ pub(super) fn volume(volume: &VolumeInfo) {
     if volume.snapshots > 0 {
         line!("snapshots   {} ({} used only by snapshots)", volume.snapshots, known(volume.snapshot_bytes));
     }
-    if let Some(SetSchedule { every_seconds, keep, daily, weekly }) = volume.schedule {
-        let every = duration(every_seconds.into());
+    if let Some(rule) = volume.schedule {
+        let every = duration(rule.every_seconds.into());
         let zone = volume.schedule_time_zone.as_deref().unwrap_or("UTC");
-        line!("schedule    snapshot every {every}; keep the latest {keep}, {daily} daily and {weekly} weekly ({zone})");
+        line!("schedule    snapshot every {every}; keep {} ({zone})", rule.retention_in_text());
     }
     if let Some(cold) = volume.cold_bytes.filter(|bytes| *bytes > 0) {
         line!("cold        {} in the pool's cold tier", format_bytes(cold));

@@ -1,11 +1,11 @@
 //! `xsan snapshot …`
 
-use super::arguments::{SnapshotName, count, name, seconds, snapshot_name};
+use super::arguments::{SnapshotName, name, seconds, snapshot_name};
 use super::consent::confirm;
-use super::{Failure, Output, output, retention};
-use clap::{ArgGroup, Subcommand};
+use super::{Failure, Output, output};
+use clap::Subcommand;
 use xsan_api::client::Client;
-use xsan_api::{ChangeSchedule, CreateSnapshot, LockSnapshot, RolledBack, SetSchedule, command};
+use xsan_api::{CreateSnapshot, LockSnapshot, RolledBack, command};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -65,43 +65,20 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
         #[arg(long, short)]
         yes: bool,
     },
-    /// Set or remove the snapshot schedule of a volume.
+    /// Set or remove the snapshot schedule of volumes or guests.
     ///
     /// The schedule creates snapshots at a fixed interval and deletes old ones. It never deletes manual snapshots.
-    /// Options that you omit keep their values. It pauses while no node serves the volume.
-    #[command(
-        override_usage = "xsan snapshot schedule <OPTIONS> <VOLUME>",
-        group = ArgGroup::new("change").required(true).multiple(true).args([
-            "every", "keep", "daily", "weekly", "time_zone", "none",
-        ]),
-        after_help = "Examples:
+    /// Options that you omit keep their values. That of a single volume pauses while no node serves the volume.
+    #[command(after_help = "Examples:
   xsan snapshot schedule vm1 --every 1h --keep 24 --daily 7 --weekly 4
-  xsan snapshot schedule vm1 --time-zone Europe/Berlin
-  xsan snapshot schedule vm1 --none"
-    )]
-    Schedule {
-        /// Volume name.
-        #[arg(value_parser = name)]
-        volume: String,
-        /// Interval between snapshots, for example 30min, 1h or daily. Required for a new schedule.
-        #[arg(long, value_parser = seconds, value_name = "TIME")]
-        every: Option<u32>,
-        /// Number of most recent snapshots to keep. Default for a new schedule: 24.
-        #[arg(long, value_name = "COUNT", value_parser = count::<u32>)]
-        keep: Option<u32>,
-        /// Also keep the last snapshot of each day, for this many days.
-        #[arg(long, value_name = "COUNT", value_parser = count::<u32>)]
-        daily: Option<u32>,
-        /// Also keep the last snapshot of each week, for this many weeks.
-        #[arg(long, value_name = "COUNT", value_parser = count::<u32>)]
-        weekly: Option<u32>,
-        /// Time zone of those days and weeks, for example Europe/Berlin. Default for a new schedule: UTC.
-        #[arg(long, value_name = "ZONE")]
-        time_zone: Option<String>,
-        /// Remove the schedule. Existing snapshots are kept.
-        #[arg(long, conflicts_with_all = ["every", "time_zone"])]
-        none: bool,
-    },
+  xsan snapshot schedule --guest web1 --every 1h --daily 7 --monthly 6
+  xsan snapshot schedule --all-guests --exclude scratch --every 1d --keep 7
+  xsan snapshot schedule vm1 --none")]
+    Schedule(Box<super::snapshot_schedule::ScheduleArgs>),
+    /// List the snapshot schedules of guests, labels and several volumes.
+    ///
+    /// `xsan volume stat` shows that of a single volume.
+    Schedules,
     /// Prevent deletion of a snapshot for a time.
     ///
     /// A lock cannot be removed or shortened.
@@ -184,53 +161,14 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
                 size_change(done.previous_size, done.size).map(|change| format!("\nits size changed {change}"));
             output::done(output, &done, &(text + &resized.unwrap_or_default()));
         }
-        SnapshotCommand::Schedule { volume, none: true, .. } => {
-            let done = client.set_snapshot_schedule(&volume, &ChangeSchedule::to(SetSchedule::default(), None)).await?;
-            output::done(output, &done, &format!("volume {volume} no longer has a snapshot schedule"));
-        }
-        SnapshotCommand::Schedule { volume, every, keep, daily, weekly, time_zone, none: false } => {
-            let change = ChangeSchedule { every_seconds: every, keep, daily, weekly, time_zone };
-            set_schedule(client, &volume, change, output).await?;
-        }
+        SnapshotCommand::Schedule(args) => super::snapshot_schedule::set(client, *args, output).await?,
+        SnapshotCommand::Schedules => super::snapshot_schedule::list(client, output).await?,
         SnapshotCommand::Lock { which, time } => {
             let request = LockSnapshot { seconds: time.into() };
             let done = client.lock_snapshot(&which.volume, &which.snapshot, &request).await?;
             let text = format!("snapshot {which} is locked for at least {}", output::duration(time.into()));
             output::done(output, &done, &text);
         }
-    }
-    Ok(())
-}
-
-async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, output: Output) -> Result<(), Failure> {
-    let before = client.volume(volume).await?;
-    let Some(new) = change.applied_to(before.schedule).filter(|new| new.every_seconds > 0) else {
-        let advice = "specify one, for example --every 1h";
-        return Err(Failure::usage(format!("the snapshot schedule of volume {volume} needs an interval"), advice));
-    };
-    let request = ChangeSchedule::to(new, change.time_zone);
-    let done = client.set_snapshot_schedule(volume, &request).await?;
-    let zone = match request.time_zone {
-        Some(_) => client.volume(volume).await?.schedule_time_zone,
-        None => before.schedule_time_zone.clone(),
-    };
-    if let Some(old) = before.schedule {
-        let command = xsan_api::CommandLine::new("snapshot schedule").argument(volume);
-        let zones = [before.schedule_time_zone.as_deref(), zone.as_deref()];
-        retention::warn_of_change("snapshots", &command, [old, new], zones);
-    }
-    let SetSchedule { every_seconds, keep, daily, weekly } = new;
-    let text = format!(
-        "volume {volume} now gets a snapshot every {}; the latest {keep}, {daily} daily and {weekly} weekly snapshots are kept ({})",
-        output::duration(every_seconds.into()),
-        zone.as_deref().unwrap_or("UTC")
-    );
-    output::done(output, &done, &text);
-    if before.state == "idle" {
-        output::remark(&format!(
-            "no node serves volume {volume}, so the schedule starts when a client connects or you run `{}`",
-            command!("volume attach {}", volume)
-        ));
     }
     Ok(())
 }

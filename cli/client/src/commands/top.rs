@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::io::IsTerminal;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, EngineStatus, VolumeInfo, latency_in_words as in_words};
+use xsan_api::{ClusterStatus, EngineStatus, GuestInfo, VolumeInfo, latency_in_words as in_words};
 use xsan_env::metrics::Distribution;
 use xsan_env::os;
 use xsan_types::format_bytes;
@@ -28,6 +28,9 @@ pub struct TopArgs {
     /// Sort order, highest first.
     #[arg(long, value_enum, default_value_t = Order::Iops)]
     sort: Order,
+    /// Show only the volumes of this guest.
+    #[arg(long)]
+    guest: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -44,6 +47,8 @@ enum Order {
 #[derive(Serialize)]
 struct Use<'a> {
     volume: &'a str,
+    /// The guests that have it.
+    guests: Vec<&'a str>,
     pool: &'a str,
     /// Who serves it, on hosts.
     node: Option<&'a str>,
@@ -72,9 +77,17 @@ pub async fn run(client: &Client, args: TopArgs, output: Output) -> Result<(), F
     let (mut before, mut seen) = (client.status().await?.volumes, env.now());
     loop {
         env.sleep(LOOK_EVERY).await;
-        let ClusterStatus { volumes: now, nodes, .. } = client.status().await?;
+        let ClusterStatus { volumes: now, nodes, guests, .. } = client.status().await?;
         let looked = env.now();
-        let found = used(&before, &now, looked.since(seen), args.sort);
+        let mut found = used(&before, &now, looked.since(seen), args.sort);
+        if let Some(name) = &args.guest {
+            let guest = GuestInfo::find(&guests, name)?;
+            found.retain(|one| guest.has_volume(one.volume));
+        }
+        for one in &mut found {
+            one.guests =
+                guests.iter().filter(|guest| guest.has_volume(one.volume)).map(|guest| guest.name.as_str()).collect();
+        }
         output::show(output, &found, || match is_live {
             true => {
                 output::write(CLEAR);
@@ -92,6 +105,27 @@ pub async fn run(client: &Client, args: TopArgs, output: Output) -> Result<(), F
         }
         (before, seen) = (now, looked);
     }
+}
+
+/// The reads and writes of all volumes of a guest.
+#[derive(Clone, Copy, Serialize)]
+pub(super) struct Load {
+    pub iops: u64,
+    pub bytes_per_second: u64,
+}
+
+/// Measures the load of each guest.
+pub(super) async fn loads(client: &Client, guests: &[GuestInfo]) -> Result<Vec<Load>, Failure> {
+    let env = os::OsRuntime::current();
+    let (before, seen) = (client.status().await?.volumes, env.now());
+    env.sleep(LOOK_EVERY).await;
+    let now = client.status().await?.volumes;
+    let found = used(&before, &now, env.now().since(seen), Order::Iops);
+    let load = |guest: &GuestInfo| {
+        let all = || found.iter().filter(|one| guest.has_volume(one.volume)).flat_map(|one| [&one.reads, &one.writes]);
+        Load { iops: all().map(|it| it.per_second).sum(), bytes_per_second: all().map(|it| it.bytes_per_second).sum() }
+    };
+    Ok(guests.iter().map(load).collect())
 }
 
 /// Volumes that guests use, or would if they had not to wait.
@@ -129,6 +163,7 @@ fn use_of<'a>(before: &[VolumeInfo], volume: &'a VolumeInfo, time: Duration) -> 
     let waits = is_held || gives_way || volume.state == "waiting" && volume.clients > 0;
     (waits || reads.count() > 0 || writes.count() > 0).then(|| Use {
         volume: &volume.name,
+        guests: Vec::new(),
         pool: &volume.pool,
         node: volume.node.as_deref(),
         state: &volume.state,
@@ -165,6 +200,7 @@ fn print(found: &[Use<'_>], most: usize) {
             (false, false) => it.state.into(),
         }),
         text("served by", |it| or_dash(it.node)),
+        text("guest", |it| it.guests.join(", ")),
     ];
     output::rows(&found[..most.min(found.len())], &columns);
     if found.len() > most {

@@ -44,8 +44,22 @@ pub enum VirtCommand {
         #[command(flatten)]
         when: When,
     },
-    /// List the guests on this host and their volumes.
-    List,
+    /// List the guests of all hosts, with their space, load and protection.
+    List {
+        /// Instead, list the disks of the libvirt guests on this host, and when they are attached.
+        #[arg(long)]
+        disks: bool,
+    },
+    #[command(flatten)]
+    Guests(super::guests::GuestsCommand),
+    /// Return a stopped guest to a recovery point, in place.
+    ///
+    /// Its volumes keep their names, policies, grants and schedules. Its present content becomes a new recovery point.
+    /// Run it on the guest's host. If it is interrupted, the guest cannot start until you repeat it.
+    #[command(after_help = "Examples:
+  xsan virt rollback web1 before-upgrade
+  xsan virt rollback web1 3f9c2a10 --from /mnt/nas/xsan     # to a backup")]
+    Rollback(super::rollback::RollbackArgs),
     /// Grow a volume and notify the running guest of the new size.
     #[command(after_help = "Example: xsan virt resize web1 data1 --size 200GiB")]
     Resize {
@@ -164,7 +178,10 @@ pub async fn run(client: Result<Client, Failure>, command: VirtCommand, output: 
             guests::detach(client.ok().as_ref(), &domain, &volume, when.into()).await?;
             output::done(output, &Done {}, &format!("volume {volume} detached from guest {domain}"));
         }
-        VirtCommand::List => {
+        VirtCommand::Guests(command) => super::guests::run(&client?, command, output).await?,
+        VirtCommand::Rollback(args) => super::rollback::run(&client?, args, output).await?,
+        VirtCommand::List { disks: false } => super::guests::list(&client?, output).await?,
+        VirtCommand::List { disks: true } => {
             let found = guests::list(&client?).await?;
             output::show(output, &found, || list(&found));
         }

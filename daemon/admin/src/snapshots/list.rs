@@ -55,6 +55,7 @@ pub(super) async fn all(admin: Admin, caller: Caller, Query(query): Query<Snapsh
     let volume_of = |key: &str| key.split('@').next().unwrap_or_default().to_owned();
     let of_volumes = Page { after: volume_of(&page.after), prefix: volume_of(&page.prefix), ..page };
     let volumes = of_volumes.volumes(&view.volume_names, &caller).filter_map(|(_, id)| view.volume(id));
+    let volumes = volumes.filter(|volume| !xsan_cluster::points::is_state_volume(&view, volume.id));
     let snapshots = volumes.flat_map(|volume| select(&query, &page, &caller, infos(&view, volume, None)));
     Ok(Json(snapshots.take(page.limit).collect()))
 }

@@ -85,6 +85,7 @@ fn move_settings(view: &MetaState, old: VolumeId, new: VolumeId) -> Vec<Command>
         commands.push(Command::Snapshot(SnapshotCommand::SetSchedule { volume: new, schedule: Some(*schedule) }));
         let mut zone = raft_meta::Transaction::default();
         zone.set_time_zone(view, ScheduleId::Snapshots(new), view.time_zone(ScheduleId::Snapshots(old)).as_deref());
+        zone.set_periods(view, ScheduleId::Snapshots(new), view.periods(ScheduleId::Snapshots(old)));
         commands.extend((!zone.is_empty()).then_some(Command::Records(zone)));
     }
     commands.extend(xsan_control::backups::settings::replace_volume(view, old, new));

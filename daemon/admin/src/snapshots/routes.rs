@@ -6,19 +6,17 @@ use crate::provision::{self, NewVolume};
 use crate::snapshots::{self, Wanted, Which, list};
 use crate::{commit, jobs, paths, tenants};
 use axum::Json;
-use raft_meta::register::PINS_MAX;
-use raft_meta::{Command, Creation, NewObject, NewSchedule, Schedule, ScheduleId, SnapshotCommand, Transaction};
+use raft_meta::{Command, Creation, NewObject, NewSchedule, ScheduleId, SnapshotCommand, Transaction};
 use xsan_access::defaults::Content;
 use xsan_api::op;
 use xsan_api::{
     ApiError, Caller, ChangeSchedule, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role,
     RolledBack, SetSchedule, Started, VolumeSummary,
 };
+use xsan_cluster::schedule::{rule_of_volume, stored};
 use xsan_cluster::zone::Zone;
 
 const OPERATOR_LOCK_DAYS_MAX: u64 = 90;
-/// The shortest time between two scheduled snapshots.
-const EVERY_SECONDS_MIN: u32 = 60;
 
 pub(crate) fn routes() -> Routes {
     Routes::default()
@@ -125,31 +123,21 @@ async fn make_clone(
 }
 
 async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangeSchedule>) -> Answer<Done> {
-    let view = admin.cluster.view();
+    let view = admin.current_view().await;
     let volume = find_volume(&view, &name)?.id;
-    let old = view.schedules.get(&volume);
-    let old =
-        old.map(|&Schedule { every_seconds, keep, daily, weekly }| SetSchedule { every_seconds, keep, daily, weekly });
-    let Some(new) = request.applied_to(old) else {
+    let Some(new) = request.applied_to(rule_of_volume(&view, volume)) else {
         return invalid(format!("volume {name} has no snapshot schedule, and a new one needs an interval"));
     };
     let zone = request.time_zone.as_deref().map(Zone::parse).transpose()?;
-    let SetSchedule { every_seconds, keep, daily, weekly } = new;
     if new == SetSchedule::default() {
         return admin.apply(Command::Snapshot(SnapshotCommand::SetSchedule { volume, schedule: None })).await;
     }
-    let (kept, most) = (u64::from(keep) + u64::from(daily) + u64::from(weekly), PINS_MAX as u64 / 2);
-    if every_seconds < EVERY_SECONDS_MIN || keep == 0 || kept > most {
-        return invalid(format!(
-            "a schedule must have an interval of at least one minute and keep 1 to {most} snapshots"
-        ));
+    xsan_control::backups::settings::check_snapshot_rule(&new)?;
+    let ((schedule, periods), mut records) = (stored(new), Transaction::default());
+    records.set_periods(&view, ScheduleId::Snapshots(volume), periods);
+    if let Some(zone) = zone {
+        records.set_time_zone(&view, ScheduleId::Snapshots(volume), zone.name());
     }
-    let schedule = Schedule { every_seconds, keep, daily, weekly };
-    let Some(zone) = zone else {
-        return admin.apply(Command::Snapshot(SnapshotCommand::SetSchedule { volume, schedule: Some(schedule) })).await;
-    };
-    let mut records = Transaction::default();
-    records.set_time_zone(&*admin.current_view().await, ScheduleId::Snapshots(volume), zone.name());
     admin.apply(NewSchedule::Snapshots { volume, schedule }.with(records)).await
 }
 

@@ -36,7 +36,12 @@ fn verdict(view: &MetaState, work: &Work) -> Option<Verdict> {
             (is_wanted, is_wanted && view.devices_of(node).all(|device| !view.is_in_use(device.id)))
         }
         Work::RemoveDevice { device } => (is_leaving(view, device), !view.devices.contains_key(&device)),
-        Work::Backup { .. } | Work::Restore { .. } | Work::Fetch { .. } | Work::Scrub { .. } | Work::Scheduled => {
+        Work::Backup { .. }
+        | Work::Restore { .. }
+        | Work::Fetch { .. }
+        | Work::Scrub { .. }
+        | Work::Scheduled
+        | Work::Snapshots => {
             return None;
         }
     };

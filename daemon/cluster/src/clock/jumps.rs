@@ -1,7 +1,7 @@
 //! The recent jumps of the cluster's time, and how much more retention keeps because of them (docs/design/metadata.md#the-clusters-time).
 //! Pure.
 
-use raft_meta::Schedule;
+use crate::schedule::Rule;
 use serde::{Deserialize, Serialize};
 
 const DAY_MILLIS: u64 = 86_400_000;
@@ -23,13 +23,13 @@ struct Group {
 pub struct Jumps([Group; GROUPS]);
 
 /// The length in milliseconds of the periods that `keep`, `daily` and `weekly` count.
-fn periods(rule: &Schedule) -> [u64; 3] {
-    [u64::from(rule.every_seconds.max(1)) * 1000, DAY_MILLIS, 7 * DAY_MILLIS]
+fn periods(rule: &Rule) -> [u64; 5] {
+    [u64::from(rule.every_seconds.max(1)) * 1000, DAY_MILLIS, 7 * DAY_MILLIS, 31 * DAY_MILLIS, 366 * DAY_MILLIS]
 }
 
 /// For how long a rule keeps anything.
-pub(super) fn span_millis(rule: &Schedule) -> u64 {
-    let spans = [rule.keep, rule.daily, rule.weekly].into_iter().zip(periods(rule));
+pub(super) fn span_millis(rule: &Rule) -> u64 {
+    let spans = rule.counts().into_iter().zip(periods(rule));
     spans.map(|(count, period)| period.saturating_mul(count.into())).max().unwrap_or(0)
 }
 
@@ -66,7 +66,7 @@ impl Jumps {
     }
 
     /// The rule, with each count increased by what the jumps can have added within the time that this count covers.
-    pub(super) fn extend(&self, rule: &Schedule) -> Schedule {
+    pub(super) fn extend(&self, rule: &Rule) -> Rule {
         let extended = |count: u32, period: u64| {
             let recent = || self.0.iter().filter(|group| group.age_millis < period.saturating_mul(count.into()));
             // A jump causes one run, and can land just before a scheduled time or midnight, which adds another.
@@ -74,11 +74,13 @@ impl Jumps {
             let by_distance = recent().map(|group| group.forward_millis).fold(0, u64::saturating_add).div_ceil(period);
             count.saturating_add(by_count.min(u32::try_from(by_distance).unwrap_or(u32::MAX)))
         };
-        let [interval, day, week] = periods(rule);
-        Schedule {
+        let [interval, day, week, month, year] = periods(rule);
+        Rule {
             keep: extended(rule.keep, interval),
             daily: extended(rule.daily, day),
             weekly: extended(rule.weekly, week),
+            monthly: extended(rule.monthly, month),
+            yearly: extended(rule.yearly, year),
             ..*rule
         }
     }
@@ -91,7 +93,7 @@ mod tests {
     const HOUR: u64 = 3_600_000;
 
     fn counts(jumps: &Jumps) -> [u32; 3] {
-        let rule = jumps.extend(&Schedule { every_seconds: 3600, keep: 24, daily: 7, weekly: 0 });
+        let rule = jumps.extend(&Rule { every_seconds: 3600, keep: 24, daily: 7, ..Rule::default() });
         [rule.keep, rule.daily, rule.weekly]
     }
 

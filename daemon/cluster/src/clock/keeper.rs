@@ -144,7 +144,7 @@ impl Member {
             timers.cover(&clocks, clocks.median.millis.max(last.created_millis), last.locked_until_millis);
             is_needed = true;
         }
-        timers.follow(&clocks, schedule_rules(view).map(jumps::span_millis).max().unwrap_or(0));
+        timers.follow(&clocks, schedule_rules(view).map(|rule| jumps::span_millis(&rule)).max().unwrap_or(0));
         (is_needed || !timers.is_empty()).then_some(timers)
     }
 }

@@ -10,8 +10,9 @@ pub use jumps::Jumps;
 pub use keeper::RecordedTime;
 
 use crate::member::Member;
+use crate::schedule::{Rule, rule_of};
 use crate::{ClusterError, refused};
-use raft_meta::{MetaState, NodeState, Schedule, Transaction};
+use raft_meta::{MetaState, NodeState, ScheduleId, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +62,7 @@ impl ClusterTime {
     }
 
     /// What a schedule keeps now, so that runs which jumps have caused displace nothing; `None` if it keeps everything.
-    pub fn retention(&self, rule: &Schedule) -> Option<Schedule> {
+    pub fn retention(&self, rule: &Rule) -> Option<Rule> {
         self.jumps.map(|jumps| jumps.extend(rule))
     }
 
@@ -99,8 +100,10 @@ impl Reading {
 }
 
 /// The rules of all snapshot and backup schedules.
-pub fn schedule_rules(view: &MetaState) -> impl Iterator<Item = &Schedule> {
-    view.schedules.values().chain(view.backup_schedules.values().map(|schedule| &schedule.settings.rule))
+pub fn schedule_rules(view: &MetaState) -> impl Iterator<Item = Rule> {
+    let of_volumes = view.schedules.iter().map(|(volume, stored)| (ScheduleId::Snapshots(*volume), stored));
+    let others = view.backup_schedules.values().map(|it| (ScheduleId::Backups(it.id), &it.settings.rule));
+    of_volumes.chain(others).map(|(id, stored)| rule_of(view, id, stored))
 }
 
 impl Member {

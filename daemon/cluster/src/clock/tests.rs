@@ -2,9 +2,9 @@
 
 use super::timers::{Clocks, Timers};
 use super::{ClusterTime, FUTURE_MILLIS_MAX, Jumps, SKEW_MILLIS_MAX, jumps};
-use crate::schedule::{due_in, outdated};
+use crate::schedule::{Rule, due_in, outdated};
 use crate::zone::Zone;
-use raft_meta::{Name, Schedule, Snapshot};
+use raft_meta::{Name, Snapshot};
 use std::collections::BTreeMap;
 use xsan_env::Moment;
 use xsan_types::Random;
@@ -13,7 +13,7 @@ const NOW: u64 = 1_800_000_000_000;
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
-const RULE: Schedule = Schedule { every_seconds: 4 * 3600, keep: 3, daily: 3, weekly: 0 };
+const RULE: Rule = Rule { every_seconds: 4 * 3600, keep: 3, daily: 3, weekly: 0, monthly: 0, yearly: 0 };
 const INTERVAL: u64 = RULE.every_seconds as u64 * 1000;
 
 struct Peer {

@@ -182,6 +182,9 @@ pub struct NodeReport {
     /// Its guests that a backup has frozen, and that it cannot thaw.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub frozen_guests: Vec<FrozenGuest>,
+    /// If it has read its guests recently, those that it could not read, each with the cause.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unread_guests: Option<BTreeMap<String, String>>,
     /// Its devices on which the metadata copy cannot be written.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stale_copies: Vec<DeviceId>,

@@ -147,11 +147,9 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         let every = form.required(input("every", "Interval", "For example 1h, 1d or 1w.").or(&was_every));
         (every, form.optional(input("at", "Time of day", &at_hint)))
     });
-    let counts = old.map_or([3, 7, 4], |it| [it.keep, it.daily, it.weekly]);
+    let counts = old.map_or([3, 7, 4, 0, 0], |it| it.rule().counts());
     let rule = retention::ask(&mut form, Some(&every), counts, old.and_then(|it| it.time_zone.as_deref()));
-    form.note(
-        "Each run deletes the schedule's older backups beyond these numbers. If all three are 0, it deletes none.",
-    );
+    form.note("Each run deletes the schedule's older backups beyond these numbers. If all are 0, it deletes none.");
     let verify_every = form.columns(|form| ask_verification(form, old, &mut request));
     form.runs(async move {
         if old.is_none() && find(&name).is_some() {
@@ -160,13 +158,15 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         let at_seconds = labelled("time of day", at.as_deref().map(time_of_day).transpose())?;
         let verify_every = verify_every.as_deref().map(seconds_or_never).transpose();
         let verify_every_seconds = labelled("time between verifications", verify_every)?;
-        let ChangeSchedule { every_seconds, keep, daily, weekly, time_zone } = rule?;
+        let ChangeSchedule { every_seconds, keep, daily, weekly, monthly, yearly, time_zone } = rule?;
         let request = SetBackupSchedule {
             every_seconds,
             at_seconds,
             keep,
             daily,
             weekly,
+            monthly,
+            yearly,
             time_zone,
             verify_every_seconds,
             ..request

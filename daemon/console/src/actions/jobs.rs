@@ -53,7 +53,7 @@ async fn cancel(cx: &Context) -> Planned<'_> {
             return Err(invalid(format!("the job cannot be canceled; its state is {}", job.state.in_text()), ""));
         }
         JobKind::Restore => "The incomplete volume is deleted. The backup stays.",
-        JobKind::Backup => "Earlier backups stay.",
+        JobKind::Backup | JobKind::Snapshot => "Earlier recovery points stay.",
         JobKind::Flatten => "The volume stays a clone, and keeps what it has copied.",
         JobKind::Move => "The volume moves back to its former pool.",
         JobKind::Drain | JobKind::RemoveDevice | JobKind::Scrub => {

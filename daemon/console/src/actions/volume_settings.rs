@@ -156,7 +156,7 @@ async fn schedule(cx: &Context) -> Planned<'_> {
     let hint = "Leave it empty to remove the schedule. Existing snapshots stay.";
     let every = form.optional(input("every", "Interval", hint).or(&was_every));
     form.flag("none", every.is_none());
-    let counts = old.map_or([24, 0, 0], |old| [old.keep, old.daily, old.weekly]);
+    let counts = old.map_or([24, 0, 0, 0, 0], |old| old.counts());
     let request = retention::ask(&mut form, every.as_deref(), counts, schedule_time_zone.as_deref());
     form.runs(async move {
         cx.client.set_snapshot_schedule(name, &request?).await?;

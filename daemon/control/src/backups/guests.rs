@@ -1,13 +1,11 @@
 //! Schedules for all guests (docs/design/guest-backups.md#all-guests): which guests an attempt stores, and what users see of them.
 
-use super::{due_millis, skip_reason};
+use super::due_millis;
 use raft_meta::{BackupSchedule, BackupSuccess, MetaState};
-use std::collections::BTreeSet;
 use xsan_api::text::{counted, names};
-use xsan_api::{BackupScheduleInfo, HealthCode, Problem, ScheduledGuestInfo, Severity, command};
+use xsan_api::{BackupScheduleInfo, HealthCode, Problem, ScheduledGuestInfo};
 use xsan_cluster::backup_tasks::GuestRun;
 use xsan_cluster::maps::node_name;
-use xsan_types::VolumeId;
 
 /// How many guests a message describes.
 const DESCRIBED: usize = 3;
@@ -26,21 +24,6 @@ pub fn is_due(view: &MetaState, schedule: &BackupSchedule, guest: &GuestRun, now
         || guest.failures > 0
         || guest.success.is_none_or(|success| success.number < schedule.requested)
         || due_millis(view, &alone(schedule, guest), now_millis) <= now_millis
-}
-
-/// Separates the volumes of a guest's disks that can be backed up, and describes the others.
-pub fn usable<'a>(
-    view: &MetaState,
-    disks: impl Iterator<Item = (&'a str, VolumeId)>,
-) -> (BTreeSet<VolumeId>, Vec<String>) {
-    let (mut volumes, mut omissions) = (BTreeSet::new(), Vec::new());
-    for (target, volume) in disks {
-        match skip_reason(view, volume) {
-            Some(reason) => omissions.push(format!("the volume of disk {target} is {reason}")),
-            None => drop(volumes.insert(volume)),
-        }
-    }
-    (volumes, omissions)
 }
 
 /// Describes the first few guests, and counts the others.
@@ -79,30 +62,15 @@ pub(super) fn infos(view: &MetaState, schedule: &BackupSchedule) -> Vec<Schedule
 /// The command that excludes these guests too.
 pub(super) fn exclusion<'a>(info: &'a BackupScheduleInfo, guests: impl Iterator<Item = &'a str>) -> String {
     let all = info.excluded_guests.iter().map(String::as_str).chain(guests);
-    command!("backup schedule set {}", info.name).options("exclude", all).to_string()
+    info.command().options("exclude", all).to_string()
 }
 
-/// The guests that have no backup, and those whose backups lack something.
+/// The guests that get no recovery points, because they have no usable volume.
 pub(super) fn skipped(info: &BackupScheduleInfo) -> Option<Problem> {
-    let (name, show) = (&info.name, command!("backup schedule show {}", info.name));
-    let lacking = info.guests.iter().filter(|guest| !guest.omissions.is_empty());
-    let (without, partial): (Vec<_>, Vec<_>) = lacking.partition(|guest| guest.volumes.is_empty());
-    let list = |guests: &[&ScheduledGuestInfo]| {
-        listed(&Vec::from_iter(guests.iter().map(|guest| (guest.name.as_str(), guest.omissions.join(", ")))))
-    };
-    let parts = [("skips", &without), ("stores only a part of", &partial)];
-    let parts = parts.iter().filter(|(_, guests)| !guests.is_empty());
-    let parts = Vec::from_iter(parts.map(|(verb, guests)| format!("{verb} {}", list(guests))));
-    let (severity, advice) = match without.as_slice() {
-        [] => (Severity::Info, format!("back those parts up by other means; `{show}` lists all guests")),
-        _ => {
-            let exclude = exclusion(info, without.iter().map(|guest| guest.name.as_str()));
-            (
-                Severity::Warning,
-                format!("move their disks to this cluster, or back them up by other means and run `{exclude}`"),
-            )
-        }
-    };
-    let message = format!("backup schedule {name} {}", parts.join("; it "));
-    (!parts.is_empty()).then(|| Problem::new(HealthCode::BACKUP_GUEST_SKIPPED, severity, name, message, advice))
+    let without = info.guests.iter().filter(|guest| guest.volumes.is_empty() && !guest.omissions.is_empty());
+    let without = Vec::from_iter(without.map(|guest| (guest.name.as_str(), guest.omissions.join(", "))));
+    let exclude = exclusion(info, without.iter().map(|(name, _)| *name));
+    let message = format!("backup schedule {} skips {}", info.name, listed(&without));
+    let advice = format!("move their disks to this cluster, or back them up by other means and run `{exclude}`");
+    (!without.is_empty()).then(|| HealthCode::BACKUP_GUEST_SKIPPED.problem(&info.name, message, advice))
 }

@@ -6,6 +6,7 @@ pub mod plain;
 pub mod settings;
 pub mod snapshots;
 pub mod status;
+pub mod subjects;
 #[cfg(test)]
 mod tests;
 pub mod verification;
@@ -14,7 +15,8 @@ use raft_meta::{
     BackupAttempt, BackupCommand, BackupFailure, BackupSchedule, Command, MetaState, Name, NodeState, Volume,
 };
 use std::time::Duration;
-use xsan_cluster::backup_tasks::AllGuests;
+use xsan_cluster::backup_guests::ScheduledGuest;
+use xsan_cluster::backup_tasks::{AllGuests, ScheduledLabel};
 use xsan_cluster::clock::FUTURE_MILLIS_MAX;
 use xsan_cluster::maps::answers;
 use xsan_cluster::zone::Zone;
@@ -50,7 +52,7 @@ pub fn series(name: &Name, schedule: &BackupSchedule) -> String {
 }
 
 /// Why a volume cannot be backed up.
-fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
+pub fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
     match view.volume(volume) {
         None => Some("deleted"),
         Some(_) if view.is_trashed(volume) => Some("in the trash"),
@@ -60,7 +62,12 @@ fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
     }
 }
 
-/// The volumes of a schedule that can be backed up.
+/// The interval and the retention of a schedule.
+pub fn rule(view: &MetaState, schedule: &BackupSchedule) -> xsan_cluster::schedule::Rule {
+    xsan_cluster::schedule::rule_of(view, raft_meta::ScheduleId::Backups(schedule.id), &schedule.settings.rule)
+}
+
+/// The listed volumes of a schedule that can be backed up.
 pub fn volumes<'a>(view: &'a MetaState, schedule: &BackupSchedule) -> Vec<&'a Volume> {
     let withheld = plain::withheld(view, schedule);
     let usable = schedule.settings.volumes.difference(&withheld).filter(|id| skip_reason(view, **id).is_none());
@@ -110,7 +117,10 @@ fn retry_millis(attempt: BackupAttempt, seconds: u32, failures: u32, every_secon
 /// Whether a schedule has anything to back up.
 pub fn has_work(view: &MetaState, schedule: &BackupSchedule) -> bool {
     let is_usable = |volume: &VolumeId| skip_reason(view, *volume).is_none();
-    schedule.settings.volumes.iter().any(is_usable) || AllGuests::of(view, schedule.id).is_some()
+    schedule.settings.volumes.iter().any(is_usable)
+        || AllGuests::of(view, schedule.id).is_some()
+        || ScheduledLabel::of(view, schedule.id).is_some()
+        || matches!(ScheduledGuest::of(view, schedule.id), Ok(Some(_)))
 }
 
 fn is_live(view: &MetaState, attempt: &BackupAttempt) -> bool {
@@ -118,7 +128,7 @@ fn is_live(view: &MetaState, attempt: &BackupAttempt) -> bool {
 }
 
 /// The online nodes that may run a schedule.
-fn usable_nodes(view: &MetaState, schedule: &BackupSchedule) -> Vec<NodeId> {
+pub fn usable_nodes(view: &MetaState, schedule: &BackupSchedule) -> Vec<NodeId> {
     let allowed = &schedule.settings.nodes;
     let online = view.data_nodes().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
     online.map(|node| node.id).filter(|node| allowed.is_empty() || allowed.contains(node)).collect()
@@ -137,8 +147,11 @@ fn choose_node(view: &MetaState, schedule: &BackupSchedule, one_process: bool) -
     let load = |node: NodeId| {
         let is_here =
             |other: &&BackupSchedule| live_attempt(view, other).is_some_and(|it| one_process || it.node == node);
-        let places: Vec<_> = view.backup_schedules.values().filter(is_here).map(|it| &it.settings.place).collect();
-        (places.len() < ATTEMPTS_PER_NODE && !places.contains(&&schedule.settings.place)).then_some(places.len())
+        let backups = view.backup_schedules.values().filter(|it| !it.settings.is_local());
+        let places: Vec<_> = backups.filter(is_here).map(|it| &it.settings.place).collect();
+        let is_free = places.len() < ATTEMPTS_PER_NODE && !places.contains(&&schedule.settings.place);
+        // Snapshots take no time, and must not wait for backups.
+        (is_free || schedule.settings.is_local()).then_some(places.len())
     };
     let failed = schedule.failure.as_ref().map(|failure| failure.attempt.node);
     let free = nodes.into_iter().filter_map(|node| Some((node, load(node)?)));
@@ -162,7 +175,7 @@ pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
     let lost = view.backup_schedules.values().filter(|it| live_attempt(view, it).is_none());
     if let Some((id, attempt)) = lost.filter_map(|it| Some((it.id, it.running?))).next() {
         let seconds = u32::try_from(now_millis.saturating_sub(attempt.started_millis) / 1000).unwrap_or(u32::MAX);
-        let error = Some("the node went down during the backup".to_owned());
+        let error = Some("the node went down during the run".to_owned());
         return Step::Propose(
             BackupCommand::Finish { id, number: attempt.number, seconds, sent_bytes: None, error }.into(),
         );

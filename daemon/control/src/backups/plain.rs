@@ -7,18 +7,23 @@ use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::{AllGuests, AllowPlain, GuestRun, scheduled_volumes};
 use xsan_types::{ErrorKind, VolumeId};
 
+/// Whether a schedule has a repository without a key.
+pub fn is_keyless(schedule: &BackupSchedule) -> bool {
+    schedule.settings.key_file.is_none() && !schedule.settings.is_local()
+}
+
 /// A schedule of an older release has the consent if it may be storing secrets already, so that an upgrade stops no backup.
 pub fn is_allowed(view: &MetaState, schedule: &BackupSchedule) -> bool {
     let stores_secrets = || {
         // Only the host of a single guest knows whether it has a TPM.
         !matches!(ScheduledGuest::of(view, schedule.id), Ok(None)) || secrets_of(view, schedule).is_some()
     };
-    schedule.settings.key_file.is_none() && AllowPlain::of(view, schedule.id).map_or_else(stores_secrets, |it| it.0)
+    is_keyless(schedule) && AllowPlain::of(view, schedule.id).map_or_else(stores_secrets, |it| it.0)
 }
 
 /// Records that result, so that a volume which is encrypted later does not change it.
 pub fn record_inherited(view: &MetaState, records: &mut Transaction, name: &Name) {
-    if let Some(schedule) = view.backup_schedules.get(name).filter(|it| it.settings.key_file.is_none()) {
+    if let Some(schedule) = view.backup_schedules.get(name).filter(|it| is_keyless(it)) {
         AllowPlain::set(view, records, schedule.id, Some(AllowPlain(is_allowed(view, schedule))));
     }
 }
@@ -32,7 +37,7 @@ pub fn is_secret(view: &MetaState, id: VolumeId) -> bool {
 pub fn withheld(view: &MetaState, schedule: &BackupSchedule) -> BTreeSet<VolumeId> {
     let has_guests =
         AllGuests::of(view, schedule.id).is_some() || !matches!(ScheduledGuest::of(view, schedule.id), Ok(None));
-    if has_guests || schedule.settings.key_file.is_some() || is_allowed(view, schedule) {
+    if has_guests || !is_keyless(schedule) || is_allowed(view, schedule) {
         return BTreeSet::new();
     }
     let usable = schedule.settings.volumes.iter().copied().filter(|id| super::skip_reason(view, *id).is_none());

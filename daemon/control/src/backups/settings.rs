@@ -1,8 +1,10 @@
 //! Turns a request into the settings of a schedule.
 
-use raft_meta::{BackupCommand, BackupSettings, Command, MetaState, Schedule};
+use raft_meta::register::PINS_MAX;
+use raft_meta::{BackupCommand, BackupSettings, Command, MetaState, Periods, Schedule};
 use xsan_api::SetBackupSchedule;
 use xsan_cluster::ClusterError;
+use xsan_cluster::schedule::Rule;
 use xsan_types::VolumeId;
 
 const EVERY_SECONDS_MIN: u32 = 60;
@@ -18,8 +20,22 @@ pub(super) fn at_seconds(settings: &BackupSettings) -> Option<u32> {
     (every.is_multiple_of(day) || day.is_multiple_of(every)).then_some(settings.offset_seconds % day)
 }
 
-/// Applies a request to the settings `old`. The caller checks the location, and fills in the repository's identity.
-/// `now_millis` is the local time in the schedule's time zone.
+/// Refuses the rule of a snapshot schedule if it is out of range.
+///
+/// # Errors
+/// It is.
+pub fn check_snapshot_rule(rule: &Rule) -> Result<(), ClusterError> {
+    let (kept, most) = (rule.counts().into_iter().map(u64::from).sum::<u64>(), PINS_MAX as u64 / 2);
+    if rule.every_seconds < EVERY_SECONDS_MIN || rule.keep == 0 || kept > most {
+        return invalid(&format!(
+            "a schedule must have an interval of at least one minute and keep 1 to {most} snapshots"
+        ));
+    }
+    Ok(())
+}
+
+/// Applies a request to the settings `old`, and to its `periods`. The caller checks the location, and fills in the repository's identity.
+/// `has_selector`: a label or guests select its volumes. `now_millis` is the local time in the schedule's time zone.
 ///
 /// # Errors
 /// A volume or node does not exist, or a value is missing or out of range.
@@ -27,9 +43,10 @@ pub fn merge(
     view: &MetaState,
     old: Option<&BackupSettings>,
     request: SetBackupSchedule,
+    (periods, has_selector): (&mut Periods, bool),
     now_millis: u64,
 ) -> Result<BackupSettings, ClusterError> {
-    let (now, needs_volumes) = (now_millis / 1000, request.all_guests != Some(true));
+    let now = now_millis / 1000;
     let seconds = |time: u64| u32::try_from(time).unwrap_or(u32::MAX);
     let mut settings = old.cloned().unwrap_or_else(|| BackupSettings {
         volumes: [].into(),
@@ -57,17 +74,25 @@ pub fn merge(
         }
         settings.offset_seconds = seconds(now + (at + DAY_SECONDS - now % DAY_SECONDS) % DAY_SECONDS);
     }
+    let lacks_place = old.is_none() && request.place.is_none();
     settings.place = request.place.unwrap_or(settings.place);
     let rule = &mut settings.rule;
     rule.every_seconds = request.every_seconds.unwrap_or(rule.every_seconds);
     rule.daily = request.daily.unwrap_or(rule.daily);
     rule.weekly = request.weekly.unwrap_or(rule.weekly);
+    *periods = Periods {
+        monthly: request.monthly.unwrap_or(periods.monthly),
+        yearly: request.yearly.unwrap_or(periods.yearly),
+    };
     // Any retention keeps the newest backup.
-    rule.keep = request.keep.unwrap_or(rule.keep).max(u32::from(rule.daily > 0 || rule.weekly > 0));
-    let lacks_volumes = needs_volumes && settings.volumes.is_empty();
-    if lacks_volumes || settings.place.is_empty() || (old.is_none() && request.every_seconds.is_none()) {
+    rule.keep = request
+        .keep
+        .unwrap_or(rule.keep)
+        .max(u32::from(rule.daily > 0 || rule.weekly > 0 || *periods != Periods::default()));
+    let lacks_volumes = !has_selector && settings.volumes.is_empty();
+    if lacks_volumes || lacks_place || (old.is_none() && request.every_seconds.is_none()) {
         return invalid(
-            "a backup schedule needs at least one volume or guest, a repository (--to) and an interval (--every)",
+            "a backup schedule needs volumes, a label or guests, a repository (--to) and an interval (--every)",
         );
     }
     if settings.rule.every_seconds < EVERY_SECONDS_MIN {

@@ -1,18 +1,19 @@
 //! What users see of backup schedules: their status, jobs, health problems and events.
 
 use super::{NoNode, choose_node, due_millis, has_work, live_attempt, series, skip_reason, start_millis};
-use super::{guests, verification};
+use super::{guests, subjects, verification};
 use raft_meta::{BackupAttempt, BackupFailure, BackupSchedule, MetaState, Name};
+use std::collections::BTreeSet;
 use xsan_api::text::{in_words, time_of};
 use xsan_api::{
     BackupRun, BackupScheduleInfo, CommandLine, HealthCode, JobStatus, ObjectKind, Problem, Severity, SkippedVolume,
     command,
 };
 use xsan_cluster::backup_guests::ScheduledGuest;
-use xsan_cluster::backup_tasks::{AllGuests, scheduled_volumes};
+use xsan_cluster::backup_tasks::{AllGuests, ScheduledLabel};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::Facts;
-use xsan_cluster::schedule::overdue_seconds;
+use xsan_cluster::schedule::{Rule, overdue_seconds};
 use xsan_types::format_bytes;
 
 const NODES_REMOVED: &str = "all of its nodes were removed";
@@ -43,7 +44,9 @@ pub fn node_advice(name: &str) -> String {
 /// The status of one schedule.
 pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis: u64) -> BackupScheduleInfo {
     let settings = &schedule.settings;
-    let usable = scheduled_volumes(view, schedule).into_iter().filter(|id| skip_reason(view, *id).is_none());
+    let (subjects, Rule { monthly, yearly, .. }) = (subjects::of(view, schedule), super::rule(view, schedule));
+    let selected = BTreeSet::from_iter(subjects.iter().flat_map(|subject| subject.volumes(view)));
+    let usable = selected.into_iter().filter(|id| skip_reason(view, *id).is_none());
     let volumes: Vec<String> = usable.filter_map(|id| Some(view.volume(id)?.name.to_string())).collect();
     let (all_guests, has_work) = (AllGuests::of(view, schedule.id), has_work(view, schedule));
     let skipped = settings.volumes.iter().filter_map(|id| {
@@ -71,10 +74,13 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         keep: settings.rule.keep,
         daily: settings.rule.daily,
         weekly: settings.rule.weekly,
+        monthly,
+        yearly,
+        volume_label: ScheduledLabel::of(view, schedule.id).map(|label| label.0),
         nodes: settings.nodes.iter().map(|node| node_name(view, *node)).collect(),
         next_millis,
         freeze: guest.as_ref().map(|guest| guest.freeze).or(all_guests.as_ref().map(|all| all.freeze)),
-        guest: guest.map(|guest| guest.domain),
+        guest: guest.and(subjects.into_iter().next()).map(|subject| subject.name),
         waits_for: no_node.then_some(NODES_REMOVED).or(waits_for.map(NoNode::in_text)).map(str::to_owned),
         late_seconds: late_seconds.filter(|_| has_work),
         running: running.map(|attempt| run(view, attempt)),
@@ -86,16 +92,27 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         last_failure: schedule.failure.as_ref().map(|failure| failed_run(view, failure)),
         failures: schedule.failure.as_ref().map_or(0, |failure| failure.count),
         all_guests: all_guests.is_some(),
+        guests: if all_guests.is_some() { guests::infos(view, schedule) } else { Vec::new() },
         excluded_guests: all_guests.into_iter().flat_map(|all| all.excluded).collect(),
-        guests: guests::infos(view, schedule),
         verification: verification::info(view, schedule, now_millis),
         volumes,
     }
 }
 
-/// The status of all schedules.
+/// The status of all backup schedules.
 pub fn infos(view: &MetaState, now_millis: u64) -> Vec<BackupScheduleInfo> {
-    view.backup_schedules.iter().map(|(name, schedule)| info(view, name, schedule, now_millis)).collect()
+    with_repository(view).map(|(name, schedule)| info(view, name, schedule, now_millis)).collect()
+}
+
+/// The status of the snapshot schedules that do not belong to a single volume.
+pub fn local_infos(view: &MetaState, now_millis: u64) -> Vec<BackupScheduleInfo> {
+    let local = view.backup_schedules.iter().filter(|(_, it)| it.settings.is_local());
+    local.map(|(name, schedule)| info(view, name, schedule, now_millis)).collect()
+}
+
+/// The backup schedules.
+pub fn with_repository(view: &MetaState) -> impl Iterator<Item = (&Name, &BackupSchedule)> {
+    view.backup_schedules.iter().filter(|(_, it)| !it.settings.is_local())
 }
 
 /// A job for each schedule that runs or is due. One that waits for a retry is a health problem instead.
@@ -107,7 +124,8 @@ pub fn jobs<'a>(facts: &'a Facts, infos: &'a [BackupScheduleInfo], now_millis: u
 }
 
 fn job(facts: &Facts, info: &BackupScheduleInfo, now_millis: u64) -> Option<JobStatus> {
-    let job = JobStatus { job: "backup".into(), subject: format!("schedule {}", info.name), ..JobStatus::default() };
+    let job = if info.place.is_empty() { "snapshot" } else { "backup" }.into();
+    let job = JobStatus { job, subject: format!("schedule {}", info.name), ..JobStatus::default() };
     let Some(running) = &info.running else {
         let reason = Some(info.waits_for.clone().unwrap_or_else(|| "about to start".to_owned()));
         return (info.next_millis? <= now_millis).then(|| JobStatus { state: "waits".into(), reason, ..job });
@@ -147,8 +165,26 @@ pub fn problems(view: &MetaState, now_millis: u64) -> Vec<Problem> {
             let of_backups = [skipped(view, info), no_node(view, info), failed(view, info), late(info, now_millis)];
             of_backups.into_iter().chain([guests::skipped(info), verification::failed(info), verification::late(info)])
         })
+        .chain(local_infos(view, now_millis).iter().map(snapshots_failed))
         .flatten()
         .collect()
+}
+
+fn snapshots_failed(info: &BackupScheduleInfo) -> Option<Problem> {
+    let skipped = Vec::from_iter(info.skipped.iter().map(|it| format!("volume {} is {}", it.name, it.reason)));
+    let fault = match (&info.last_failure, info.late_seconds) {
+        (Some(failure), _) => format!("failed on node {}: {}", failure.node, failure.error.as_ref()?),
+        (None, Some(seconds)) => format!("is {} late", in_words(seconds)),
+        _ => format!("skips volumes: {}", Some(skipped.join(", ")).filter(|text| !text.is_empty())?),
+    };
+    let (selection, remove) = (info.selection(), info.command().flag("none", true));
+    let message = format!("the snapshot schedule of {selection} {fault}");
+    let advice = format!("correct the cause, and the cluster tries again; or remove the schedule with `{remove}`");
+    Some(
+        HealthCode::SNAPSHOT_SCHEDULE_FAILED
+            .problem(&selection, message, advice)
+            .about(ObjectKind::Volume, &info.volumes),
+    )
 }
 
 fn skipped(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
@@ -201,7 +237,7 @@ fn failed(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
             let exclude = guests::exclusion(info, failed_guests().map(|guest| guest.name.as_str()));
             format!("; to back up only the other guests, run `{exclude}`")
         }
-        _ if info.all_guests => String::new(),
+        _ if info.freeze.is_some() || info.volume_label.is_some() => String::new(),
         ..2 => String::new(),
         _ => format!(
             "; if one volume is the cause, list only the others with `{}`",
@@ -260,10 +296,10 @@ pub(crate) fn events(before: &MetaState, now: &MetaState, events: &mut Vec<(&'st
     let mut add = |kind, name: &Name, text: String| {
         events.push((kind, name.to_string(), format!("backup schedule {name} {text}")));
     };
-    for name in before.backup_schedules.keys().filter(|name| !now.backup_schedules.contains_key(*name)) {
+    for name in with_repository(before).map(|(name, _)| name).filter(|name| !now.backup_schedules.contains_key(*name)) {
         add("backup_schedule_removed", name, "was removed".to_owned());
     }
-    for (name, new) in &now.backup_schedules {
+    for (name, new) in with_repository(now) {
         let old = before.backup_schedules.get(name);
         if old.is_none_or(|old| old.settings != new.settings) {
             add("backup_schedule_set", name, format!("was set, with the repository {}", new.settings.place));

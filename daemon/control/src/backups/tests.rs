@@ -33,7 +33,7 @@ impl World {
         let (volumes, place) = (Some(vec!["vm1".into()]), Some(place.into()));
         let request =
             SetBackupSchedule { volumes, place, every_seconds: Some(86_400), at_seconds, ..Default::default() };
-        let mut settings = settings::merge(&self.0, None, request, NOON).unwrap();
+        let mut settings = settings::merge(&self.0, None, request, (&mut Default::default(), false), NOON).unwrap();
         settings.repository = "r".into();
         self.apply(BackupCommand::Set { name: format!("s{id}").parse().unwrap(), id, settings, now_millis: NOON });
     }

@@ -2,10 +2,11 @@
 //! (docs/design/metadata.md#the-clusters-time).
 
 use super::Seen;
-use raft_meta::{MetaState, Schedule};
+use raft_meta::MetaState;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{HealthCode, Problem};
 use xsan_cluster::clock::{ClusterTime, schedule_rules};
+use xsan_cluster::schedule::Rule;
 
 pub(super) fn skews(seen: &Seen<'_>) -> impl Iterator<Item = Problem> {
     seen.reports().filter_map(|(name, report)| {
@@ -22,7 +23,7 @@ pub(super) fn skews(seen: &Seen<'_>) -> impl Iterator<Item = Problem> {
 /// Reports that schedules keep more than their settings say, which can fill a pool.
 pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
     let rule = schedule_rules(view).next()?;
-    if time.retention(rule).is_none() {
+    if time.retention(&rule).is_none() {
         let message =
             "schedules delete no old snapshots or backups, because no other host has confirmed this host's clock";
         let advice = "bring another host online, or remove each host that will not return with \
@@ -30,9 +31,8 @@ pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
         return Some(HealthCode::RETENTION_PAUSED.problem("cluster", message, advice));
     }
     // A short reboot of a single host adds one, which is not worth a message.
-    let is_extended = |rule: &&Schedule| {
-        let added = |to: Schedule| (to.keep - rule.keep).max(to.daily - rule.daily).max(to.weekly - rule.weekly);
-        time.retention(rule).is_some_and(|extended| added(extended) > 1)
+    let is_extended = |rule: &Rule| {
+        time.retention(rule).is_some_and(|to| to.counts().into_iter().zip(rule.counts()).any(|(to, set)| to - set > 1))
     };
     let count = schedule_rules(view).filter(is_extended).count();
     (count > 0).then(|| {

@@ -47,7 +47,7 @@ fn missing_keys(view: &MetaState) -> Vec<Problem> {
 }
 
 fn plain_backups(view: &MetaState) -> impl Iterator<Item = Problem> {
-    let keyless = view.backup_schedules.iter().filter(|(_, schedule)| schedule.settings.key_file.is_none());
+    let keyless = view.backup_schedules.iter().filter(|(_, schedule)| plain::is_keyless(schedule));
     keyless.filter_map(|(name, schedule)| {
         let secrets = plain::secrets_of(view, schedule)?;
         let (message, advice) = if plain::is_allowed(view, schedule) {

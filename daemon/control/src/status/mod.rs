@@ -105,8 +105,13 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
     let backup_schedules = backups::status::infos(view, now_millis);
     let mut jobs = jobs::list(facts, &moves, &nodes, &with_trash, &tiers);
     jobs.extend(backups::status::jobs(facts, &backup_schedules, now_millis));
+    let snapshot_schedules = backups::status::local_infos(view, now_millis);
+    jobs.extend(backups::status::jobs(facts, &snapshot_schedules, now_millis));
     let mut volumes = with_trash;
     volumes.truncate(named);
+    if scope == Scope::Cluster {
+        volumes.retain(|volume| !xsan_cluster::points::is_state_volume(view, xsan_types::VolumeId(volume.id)));
+    }
     let mut status = ClusterStatus {
         health: String::new(),
         reasons: Vec::new(),
@@ -122,6 +127,8 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
         counters: counters(facts),
         jobs,
         backup_schedules,
+        snapshot_schedules,
+        guests: Vec::new(),
         replication: Vec::new(),
         moves,
         nodes,

@@ -8,15 +8,13 @@ use crate::survival::offline::{
 };
 use crate::survival::{Scenario, Survival, assess_with};
 use raft_meta::fences::{client_name, is_lasting};
-use raft_meta::{ClientId, MetaState, Schedule, Volume};
+use raft_meta::{ClientId, MetaState, Volume};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_api::{
-    AddressInfo, ClientState, EngineStatus, IncompleteInfo, NBD_PORT, RepairWait, SetSchedule, VolumeInfo, command,
-};
+use xsan_api::{AddressInfo, ClientState, EngineStatus, IncompleteInfo, NBD_PORT, RepairWait, VolumeInfo, command};
 use xsan_cluster::maps::answers;
 use xsan_cluster::redundancy::{Condition, Known};
 use xsan_cluster::report::{Facts, Fault, Finding, NodeFacts, NodeReport};
-use xsan_cluster::schedule::late_by;
+use xsan_cluster::schedule::{late_by, rule_of_volume};
 use xsan_gateway::uri;
 use xsan_types::{DeviceId, NodeId, VolumeId};
 
@@ -214,16 +212,14 @@ pub(super) fn volume_infos(
             },
             flattens: view.flattening.contains(&volume.id),
             snapshots: view.snapshots_of(volume.id).count(),
-            schedule: view.schedules.get(&volume.id).map(|&Schedule { every_seconds, keep, daily, weekly }| {
-                SetSchedule { every_seconds, keep, daily, weekly }
-            }),
+            schedule: rule_of_volume(view, volume.id),
             schedule_time_zone: view.time_zone(raft_meta::ScheduleId::Snapshots(volume.id)),
             snapshot_late_seconds: reported
                 .filter(|_| view.incomplete(volume.id).is_none() && !view.is_replica(volume.id))
                 .filter(|_| xsan_cluster::sources::job_of(view, volume.id).is_none())
                 .and_then(|_| {
                     let snapshots = Vec::from_iter(view.snapshots_of(volume.id).map(|(.., it)| it.clone()));
-                    late_by(view.schedules.get(&volume.id)?, &snapshots, now_millis)
+                    late_by(&rule_of_volume(view, volume.id)?, &snapshots, now_millis)
                 }),
             suspect: view.suspicion(volume.id).map(str::to_owned),
             held: view.is_held(volume.id),

@@ -41,6 +41,7 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.serve(request).await });
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.find_guest(request).await });
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.list_guests(request).await });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.scan_guests(request).await });
     handlers
         .on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.snapshot_guest(request).await });
     handlers.on(&host, |host, _, request: xsan_telemetry::IoHistory| async move {

@@ -11,7 +11,9 @@ use raft_meta::{Batch, MetaState, Transaction};
 use std::collections::BTreeSet;
 use xsan_api::Labels;
 use xsan_cluster::ClusterError;
+use xsan_cluster::guests::{GuestId, GuestRecord, PlanId};
 use xsan_env::Env;
+use xsan_scheduler::Found;
 use xsan_types::{ErrorKind, VolumeId};
 
 /// The members of a group.
@@ -22,6 +24,8 @@ pub struct Selected {
     guest: Option<(String, Vec<(String, VolumeId)>)>,
     /// The disks of that guest that are no volumes of this cluster.
     pub skipped: Vec<String>,
+    /// The present name of that guest, and its record.
+    bound: Option<(String, GuestId)>,
     /// Why they are only the volumes that the group had before.
     unfound: Option<Unfound>,
 }
@@ -33,7 +37,7 @@ pub(crate) async fn select(site: &Site, name: &str, group: &Group) -> Result<Sel
         Selection::Volumes => Ok(known),
         Selection::Label(label) => Ok(Selected::labeled(&site.member().view(), name, label)),
         Selection::Guest(guest) => {
-            match Selected::of_guest(site, guest, &Vec::from_iter(known.volumes.clone())).await {
+            match Selected::of_guest(site, guest, |view| PlanId::Group(group.id).guest(view, guest)).await {
                 // It was renamed, it is not defined at this site yet, or its host is down.
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     Ok(Selected { unfound: Some(Unfound(sanitized(&error.to_string()))), ..known })
@@ -71,8 +75,12 @@ impl Selected {
         )
     }
 
-    pub(super) async fn of_guest(site: &Site, name: &str, known: &[VolumeId]) -> Result<Self> {
-        let guest = site.scheduler.locate_guest(name, known).await?.guest;
+    pub(super) async fn of_guest(
+        site: &Site,
+        name: &str,
+        resolve: impl Fn(&MetaState) -> Option<(GuestId, GuestRecord)> + Sync,
+    ) -> Result<Self> {
+        let Found { id, guest, .. } = Box::pin(site.scheduler.observe(name, resolve)).await?;
         if guest.definition.len() > DEFINITION_BYTES_MAX {
             return invalid(
                 format!("the definition of guest {name} exceeds {DEFINITION_BYTES_MAX} bytes"),
@@ -81,7 +89,13 @@ impl Selected {
         }
         let disks: Vec<_> = guest.volumes.into_iter().map(|disk| (disk.target, disk.id)).collect();
         let volumes = disks.iter().map(|(_, volume)| *volume).collect();
-        Ok(Self { volumes, guest: Some((guest.definition, disks)), skipped: guest.skipped, unfound: None })
+        Ok(Self {
+            volumes,
+            guest: Some((guest.definition, disks)),
+            skipped: guest.skipped,
+            unfound: None,
+            bound: Some((guest.name, id)),
+        })
     }
 
     /// Whether a point has the definition that the next one would get.
@@ -138,6 +152,10 @@ impl Selected {
             let disks = disks.iter().filter_map(|(target, volume)| Some((target.clone(), key_of(*volume)?))).collect();
             let guest = Guest { definition: definition.clone(), disks };
             definitions::replace(view, &mut records, (name, group), Some(&guest), None)?;
+        }
+        if let Some((guest, id)) = &self.bound {
+            group.settings.selection = Selection::Guest(guest.clone());
+            PlanId::Group(group.id).bind(view, &mut records, Some((guest, *id)));
         }
         match &self.unfound {
             _ if view.version() < DEFAULTS_SINCE || Unfound::get(view, name)? == self.unfound => {}

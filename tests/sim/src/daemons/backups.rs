@@ -14,12 +14,14 @@ use xsan_admin::status::cluster_status;
 use xsan_api::{ApiError, BackupScheduleSet, Done, HealthCode, SetBackupSchedule, VerifyDepth};
 use xsan_backup::{Backup, BackupId, Consistency, List, OnProgress, Progress};
 use xsan_backup_client::{Guest, Location};
+use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::Verification;
+use xsan_cluster::points::Point;
 use xsan_control::backups::snapshots;
 use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
 use xsan_objects::{Listed, Objects, Place, StoreError};
-use xsan_scheduler::{Destination, Pending, Repository, Retention, Runner, Snapshots, Verified};
+use xsan_scheduler::{Destination, Hypervisor, Pending, Repository, Retention, Runner, Snapshots, Verified};
 use xsan_types::{ErrorKind, VolumeId};
 
 const SHARED: &str = "/nas";
@@ -90,6 +92,10 @@ impl Runner for Mounts {
         })))
     }
 
+    fn hypervisor(&self) -> &dyn Hypervisor {
+        self
+    }
+
     fn admin_socket(&self) -> Option<&Path> {
         None
     }
@@ -105,6 +111,24 @@ impl Runner for Mounts {
             assert!(contents.has_repository, "nobody has created the repository");
             Ok(Box::new(self.clone()) as Box<dyn Repository>)
         })
+    }
+}
+
+impl Hypervisor for Mounts {
+    fn stamp(&self) -> BoxFuture<'_, Option<u64>> {
+        Box::pin(async { None })
+    }
+
+    fn list(&self) -> Pending<'_, Option<Vec<String>>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    fn describe(&self, _: Arc<MetaState>, _: Vec<String>, _: bool) -> Pending<'_, Vec<Result<Guest, ApiError>>> {
+        Box::pin(async { Err(ApiError::new(ErrorKind::NotFound, "a simulated host has no guests", "")) })
+    }
+
+    fn while_frozen<'a>(&'a self, _: &'a ScheduledGuest, _: Pending<'a, ()>) -> Pending<'a, Consistency> {
+        unreachable!("a simulated host has no guests")
     }
 }
 
@@ -148,8 +172,12 @@ impl Repository for Mounts {
         })
     }
 
-    fn add_guest(&self, _: String, _: Guest, _: Consistency) -> Pending<'_, ()> {
+    fn add_guest(&self, _: String, _: Guest, _: Consistency) -> Pending<'_, BackupId> {
         unreachable!("a simulated host has no guests")
+    }
+
+    fn faults(&self, points: Vec<Point>) -> Pending<'_, Vec<Option<String>>> {
+        Box::pin(async move { Ok(vec![None; points.len()]) })
     }
 
     fn damage(&self, _: String) -> Pending<'_, Option<String>> {

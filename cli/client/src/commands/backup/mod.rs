@@ -4,6 +4,7 @@
 
 mod create;
 mod guest;
+mod in_place;
 mod list;
 mod lock;
 mod place;
@@ -13,6 +14,7 @@ mod serve;
 mod verify;
 
 pub(super) use guest::{GuestCommand, run_guest};
+pub(super) use in_place::InPlace;
 pub use prune::Retention;
 
 use super::image::Progress;
@@ -61,7 +63,7 @@ To read a repository that someone has deleted or pruned, append a time: 's3://bu
     Definition(guest::DefinitionArgs),
     /// Delete old backups and the data that no remaining backup needs.
     ///
-    /// Without backup IDs, `--keep`, `--daily` or `--weekly`, all backups are kept and only unreferenced data is deleted.
+    /// Without backup IDs or retention options, all backups are kept and only unreferenced data is deleted.
     #[command(after_help = "Examples:
   xsan backup prune /mnt/nas/xsan --keep 3 --daily 7 --weekly 8
   xsan backup prune /mnt/nas/xsan 3f9c2a10                        # the backup with this ID

@@ -14,7 +14,7 @@ use xsan_env::os;
 pub(super) struct Repository {
     /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
     #[arg(value_parser = |text: &str| parse_place(text).map(|_| text.to_owned()))]
-    place: String,
+    pub(super) place: String,
     /// File with the encryption key. The first backup determines whether a repository is encrypted. Without the key,
     /// encrypted backups cannot be restored.
     #[arg(long, value_name = "FILE")]

@@ -6,17 +6,17 @@ use crate::commands::arguments::{count, name};
 use crate::commands::consent::confirm;
 use crate::commands::{Failure, Output, output, refused};
 use clap::Args;
-use raft_meta::Schedule;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
+use xsan_api::{ChangeSchedule, SetSchedule};
 use xsan_backup::{Backup, BackupId, List, Pruned};
 use xsan_backup_client::{Commands, Prune, PruneOptions, Retain};
 use xsan_types::format_bytes;
 
 /// Selects the backups that a schedule keeps. They are passed with their dates, the oldest first.
-pub type Retention = fn(&Schedule, Vec<(u64, BackupId)>) -> BTreeSet<BackupId>;
+pub type Retention = fn(&SetSchedule, Vec<(u64, BackupId)>) -> BTreeSet<BackupId>;
 
 #[derive(Debug, Args)]
 pub struct PruneArgs {
@@ -28,12 +28,8 @@ pub struct PruneArgs {
     /// Keep this many of the newest backups of each volume and guest.
     #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
     keep: Option<u32>,
-    /// Also keep the last backup of each day, for this many days.
-    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
-    daily: Option<u32>,
-    /// Also keep the last backup of each week, for this many weeks.
-    #[arg(long, value_parser = count::<u32>, value_name = "COUNT")]
-    weekly: Option<u32>,
+    #[command(flatten)]
+    periods: crate::commands::retention::Periods,
     /// Apply the retention options only to this volume.
     #[arg(long, value_parser = name, value_name = "NAME")]
     volume: Option<String>,
@@ -103,15 +99,11 @@ fn count_of(prune: &Prune) -> String {
 }
 
 /// `None`: nothing was said, so all stay.
-fn rule(args: &PruneArgs) -> Option<Schedule> {
-    args.keep.or(args.daily).or(args.weekly)?;
-    Some(Schedule {
-        every_seconds: 0,
-        // The newest one stays, whatever was said.
-        keep: args.keep.unwrap_or(1).max(1),
-        daily: args.daily.unwrap_or(0),
-        weekly: args.weekly.unwrap_or(0),
-    })
+fn rule(args: &PruneArgs) -> Option<SetSchedule> {
+    let said = args.periods.with(None, args.keep, None);
+    // The newest one stays, whatever was said.
+    let rule = ChangeSchedule { every_seconds: Some(0), keep: Some(args.keep.unwrap_or(1).max(1)), ..said.clone() };
+    rule.applied_to(None).filter(|_| said != ChangeSchedule::default())
 }
 
 /// Says which of the backups that stay are damaged, and of which volumes there is no sound one; answers the ids.

@@ -1,0 +1,235 @@
+//! The record of each guest (docs/design/guests.md#guest-records). The format is in docs/format/guests.md.
+//!
+//! The records are in tables of release 0.3.0, under names that it ignores, so schedules can use them during an upgrade.
+
+use raft_meta::{MetaState, Record, Table, Transaction};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_api::{ApiError, GuestState};
+use xsan_types::{NodeId, VolumeId};
+
+const GUESTS: &str = "guests/";
+const DEFINITION_BYTES_MAX: usize = 4 << 20;
+
+/// Derived from a guest's identity, so it is the same on every host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct GuestId(pub u64);
+
+impl GuestId {
+    /// That of the guest with this UUID or other identity.
+    pub fn of(identity: &str) -> Self {
+        Self(blake3::hash(identity.as_bytes()).as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)))
+    }
+}
+
+impl std::fmt::Display for GuestId {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{:016x}", self.0)
+    }
+}
+
+/// Everything that holds the state of a guest, besides its definition.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parts {
+    /// Pairs of a target device and the name of its volume. As in the definition, the name decides.
+    pub disks: Vec<(String, String)>,
+    /// Its host stores UEFI variables for it.
+    pub has_firmware: bool,
+    /// It has the state of a TPM, in files or in a volume.
+    pub has_tpm: bool,
+    /// What XSAN cannot store.
+    pub omissions: Vec<String>,
+}
+
+impl Parts {
+    /// The volumes that exist.
+    pub fn volumes<'a>(&'a self, view: &'a MetaState) -> impl Iterator<Item = VolumeId> + 'a {
+        self.disks.iter().filter_map(|(_, name)| Some(view.volume_named(name)?.id))
+    }
+}
+
+/// A guest, as the host on which it ran last has described it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuestRecord {
+    /// Its name in libvirt, or its number in Proxmox VE.
+    pub name: String,
+    /// It is a guest of Proxmox VE.
+    pub is_proxmox: bool,
+    /// That host, even if it no longer defines the guest.
+    pub node: NodeId,
+    /// Its state there.
+    pub state: GuestState,
+    /// It was seen running, so `node` is more than the first host that has found it.
+    pub has_run: bool,
+    /// When it became undefined, in milliseconds since 1970.
+    pub undefined_millis: u64,
+    /// What holds its state.
+    pub parts: Parts,
+    /// The other hosts that define it, each with the names of the volumes that it has there.
+    pub others: BTreeMap<NodeId, BTreeSet<String>>,
+}
+
+impl Record for GuestRecord {
+    const TABLE: Table = Table::BackupTasks;
+}
+
+/// The records of the cluster whose names begin with `prefix`, each with the rest of its name.
+pub fn prefixed<'a, R: Record>(view: &'a MetaState, prefix: &str) -> impl Iterator<Item = (&'a str, R)> + use<'a, R> {
+    let (records, prefix) = (view.records_from::<R>(None, prefix), prefix.to_owned());
+    let records = records.map_while(move |(name, value)| Some((name.strip_prefix(&prefix)?, value)));
+    records.filter_map(|(name, value)| Some((name, value.ok()?)))
+}
+
+impl GuestRecord {
+    /// The guest with this ID.
+    pub fn of(view: &MetaState, id: GuestId) -> Option<Self> {
+        view.record(None, &format!("{GUESTS}{id}")).ok()?
+    }
+
+    /// All guests, including undefined ones.
+    pub fn all(view: &MetaState) -> impl Iterator<Item = (GuestId, Self)> {
+        prefixed(view, GUESTS).filter_map(|(id, record)| Some((GuestId(u64::from_str_radix(id, 16).ok()?), record)))
+    }
+
+    /// The guests that a plan of all guests has.
+    pub fn all_but<'a>(
+        view: &'a MetaState,
+        excluded: &'a BTreeSet<String>,
+    ) -> impl Iterator<Item = (GuestId, Self)> + 'a {
+        Self::all(view).filter(|(_, it)| it.is_defined() && !excluded.contains(&it.name))
+    }
+
+    /// The guest with this ID or name.
+    ///
+    /// # Errors
+    /// There is none, or the name is ambiguous.
+    pub fn find(view: &MetaState, name: &str) -> Result<(GuestId, Self), ApiError> {
+        let all = Vec::from_iter(Self::all(view));
+        xsan_api::select_guest(all.iter().map(|it| (it.0.to_string(), it.1.name.as_str(), it.1.state, it)), name)
+            .cloned()
+    }
+
+    /// Whether any host defines it.
+    pub fn is_defined(&self) -> bool {
+        self.state != GuestState::Undefined || !self.others.is_empty()
+    }
+
+    /// `libvirt` or `proxmox`.
+    pub fn hypervisor(&self) -> &'static str {
+        if self.is_proxmox { "proxmox" } else { "libvirt" }
+    }
+
+    /// Sets or removes a record. If it is unchanged, nothing is added.
+    pub fn set(view: &MetaState, records: &mut Transaction, id: GuestId, value: Option<&Self>) {
+        records.set(view, None, &format!("{GUESTS}{id}"), value);
+    }
+}
+
+/// The compressed definition of a guest. Its name makes it a secret, which the data disks never get.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition(Vec<u8>);
+
+impl Record for Definition {
+    const TABLE: Table = Table::Replication;
+}
+
+impl Definition {
+    /// That of a guest, unless it is too large for a record.
+    pub fn of(view: &MetaState, id: GuestId) -> Option<String> {
+        let Self(bytes) = view.record(None, &format!("guest/~{id}")).ok()??;
+        let (length, block) = bytes.split_first_chunk()?;
+        let length = (u32::from_le_bytes(*length) as usize).min(DEFINITION_BYTES_MAX);
+        String::from_utf8(lz4_flex::block::decompress(block, length).ok()?).ok()
+    }
+
+    /// Sets or removes it. If it is unchanged, nothing is added.
+    pub fn set(view: &MetaState, records: &mut Transaction, id: GuestId, text: Option<&str>) {
+        let bytes = text.map(|text| lz4_flex::block::compress_prepend_size(text.as_bytes()));
+        let fitting = bytes.filter(|bytes| bytes.len() + 8 < raft_meta::records::RECORD_BYTES_MAX).map(Self);
+        records.set(view, None, &format!("guest/~{id}"), fitting.as_ref());
+    }
+}
+
+/// A plan that names a guest.
+#[derive(Clone, Copy, Debug)]
+pub enum PlanId {
+    /// The schedule with this ID. Its records are removed with it.
+    Schedule(u32),
+    /// The replication group with this ID.
+    Group(u64),
+}
+
+/// The guest that a plan has found under a name. The plan keeps it when it is renamed.
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+struct Binding {
+    name: String,
+    guest: GuestId,
+}
+
+impl Record for Binding {
+    const TABLE: Table = Table::BackupTasks;
+}
+
+impl PlanId {
+    fn key(self) -> String {
+        match self {
+            Self::Schedule(id) => format!("{id:08x}/bound"),
+            Self::Group(id) => format!("groups/{id:016x}"),
+        }
+    }
+
+    /// The guest that this plan means by `name`. If that is undefined, a new one with its name and one of its volumes succeeds it.
+    pub fn guest(self, view: &MetaState, name: &str) -> Option<(GuestId, GuestRecord)> {
+        let binding = view.record::<Binding>(None, &self.key()).ok().flatten().filter(|it| it.name == name);
+        let Some((id, bound)) = binding.and_then(|it| Some((it.guest, GuestRecord::of(view, it.guest)?))) else {
+            return GuestRecord::find(view, name).ok();
+        };
+        let has_volume = |name: &String| bound.parts.disks.iter().any(|(_, other)| other == name);
+        let succeeds = |(_, it): &(GuestId, GuestRecord)| it.parts.disks.iter().any(|(_, name)| has_volume(name));
+        let successor = (!bound.is_defined()).then(|| GuestRecord::find(view, &bound.name).ok().filter(succeeds));
+        Some(successor.flatten().unwrap_or((id, bound)))
+    }
+
+    /// Records which guest a name means, or removes that record. If it is unchanged, nothing is added.
+    pub fn bind(self, view: &MetaState, records: &mut Transaction, guest: Option<(&str, GuestId)>) {
+        let binding = guest.map(|(name, guest)| Binding { name: name.to_owned(), guest });
+        records.set(view, None, &self.key(), binding.as_ref());
+    }
+
+    /// The guests to which plans are bound.
+    pub fn bound(view: &MetaState) -> BTreeSet<GuestId> {
+        let keys = view.backup_schedules.values().map(|it| Self::Schedule(it.id).key());
+        let of_schedules = keys.filter_map(|key| view.record::<Binding>(None, &key).ok()?);
+        of_schedules.chain(prefixed(view, "groups/").map(|(_, it)| it)).map(|it| it.guest).collect()
+    }
+}
+
+/// The volumes that have a label, except those that cannot be in a recovery point yet.
+pub fn labeled<'a>(view: &'a MetaState, label: &'a str) -> impl Iterator<Item = VolumeId> + 'a {
+    let has_label = move |it: &VolumeId| xsan_api::Labels::from(view.labels(*it, None)).matches(label);
+    view.volume_names.values().copied().filter(has_label).filter(|it| view.incomplete(*it).is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_records_have_the_documented_bytes() {
+        let (disks, omissions) = (vec![("a".into(), "v".into())], vec!["o".into()]);
+        let record = GuestRecord {
+            name: "w".into(),
+            node: NodeId(2),
+            state: GuestState::Running,
+            has_run: true,
+            undefined_millis: 9,
+            parts: Parts { disks, has_firmware: true, has_tpm: false, omissions },
+            others: [(NodeId(3), ["x".into()].into())].into(),
+            ..GuestRecord::default()
+        };
+        let bytes = b"\x01w\x00\x02\x03\x01\x09\x01\x01a\x01v\x01\x00\x01\x01o\x01\x03\x01\x01x";
+        assert_eq!(postcard::to_vec(&record).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(&Binding { name: "w".into(), guest: GuestId(5) }).unwrap(), b"\x01w\x05");
+        assert_eq!(GuestId::of("").to_string(), "a6a1f9f5b94913af");
+    }
+}

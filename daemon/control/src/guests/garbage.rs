@@ -1,0 +1,86 @@
+//! Deletes recovery points in snapshots, and the records that nothing needs (docs/design/guests.md#retention).
+
+use super::records;
+use raft_meta::{Batch, Command, MetaState, PinId, SnapshotCommand, Transaction};
+use std::collections::BTreeSet;
+use xsan_cluster::clock::ClusterTime;
+use xsan_cluster::guests::{Definition, GuestRecord, PlanId};
+use xsan_cluster::mapped::snapshot_device;
+use xsan_cluster::points::{self, Point, PointKey, is_state_volume};
+use xsan_cluster::schedule::{Rule, kept_at};
+use xsan_cluster::zone::Zone;
+
+/// No run takes this long to create its snapshots.
+const PENDING_MILLIS_MAX: u64 = 3_600_000;
+/// An undefined guest is remembered for this long, because it may be restored.
+const UNDEFINED_MILLIS_MAX: u64 = 7 * 86_400_000;
+
+/// Deletes a point with its snapshots; `None` while one of them is locked or mapped.
+pub fn deletion(view: &MetaState, key: &PointKey, point: &Point, now_millis: u64) -> Option<Command> {
+    let (mut batch, mut records) = (Batch::default(), Transaction::default());
+    for &volume in point.volumes.keys() {
+        let Some(snapshot) = point.snapshot(view, volume) else { continue };
+        let (name, (pin, _)) = (&snapshot.name, view.snapshot_named(volume, &point.name)?);
+        if snapshot.locked_until_millis > now_millis || snapshot_device(view, volume, Some(name.as_str())).is_some() {
+            return None;
+        }
+        let pin = PinId { volume, root: pin.segment.number };
+        batch.push(Command::Snapshot(SnapshotCommand::Expect { pin, name: name.clone() }));
+        batch.push(Command::Snapshot(SnapshotCommand::DeleteUnmapped { volume, name: name.clone(), now_millis }));
+    }
+    key.set(view, &mut records, None);
+    batch.push(records);
+    Some(batch.into())
+}
+
+/// The points of one series, oldest first, that its rule no longer keeps. Those that lack something displace no complete one.
+pub fn expired<'a>(
+    view: &MetaState,
+    series: &'a [(PointKey, Point)],
+    (rule, zone, time): (&Rule, &Zone, &ClusterTime),
+) -> Vec<&'a (PointKey, Point)> {
+    let created = || series.iter().filter(|(_, point)| !point.is_pending());
+    let kept = |is_counted: &dyn Fn(&Point) -> bool| {
+        let counted = created().filter(|(_, point)| is_counted(point));
+        kept_at(time, zone, rule, &Vec::from_iter(counted.map(|(key, point)| (point.created_millis, key))))
+    };
+    let kept = &kept(&|_| true) | &kept(&|point| point.remaining(view).omissions.is_empty());
+    created().filter(|(key, _)| !kept.contains(key)).collect()
+}
+
+/// What the leader deletes: interrupted points, those that have no snapshot left, and guests that nothing names.
+pub fn unneeded(view: &MetaState, now_millis: u64) -> Vec<Command> {
+    let (mut commands, mut needed) = (Vec::new(), PlanId::bound(view));
+    let schedules: BTreeSet<u32> = view.backup_schedules.values().map(|it| it.id).collect();
+    for (key, point) in Point::local(view, None) {
+        let has_disk =
+            point.volumes.keys().any(|it| point.snapshot(view, *it).is_some() && !is_state_volume(view, *it));
+        let is_abandoned = point.created_millis.abs_diff(now_millis) > PENDING_MILLIS_MAX;
+        if if point.is_pending() { is_abandoned } else { !has_disk } {
+            commands.extend(deletion(view, &key, &point, now_millis));
+        } else if point.disks.is_empty() && point.schedule.is_some_and(|id| !schedules.contains(&id)) {
+            // The snapshots of volumes outlive their schedule as ordinary ones.
+            let mut records = Transaction::default();
+            key.set(view, &mut records, None);
+            commands.push(records.into());
+        }
+        needed.extend(key.subject());
+    }
+    for (id, record) in GuestRecord::all(view) {
+        let (mut batch, mut records) = (Batch::default(), Transaction::default());
+        let removed = record.others.keys().chain([&record.node]).filter(|node| view.node(**node).is_none());
+        let record = removed.fold(record.clone(), |record, node| records::gone(record, *node, now_millis));
+        let is_old = now_millis.saturating_sub(record.undefined_millis) > UNDEFINED_MILLIS_MAX;
+        let kept = (record.is_defined() || !is_old || needed.contains(&id)).then_some(&record);
+        GuestRecord::set(view, &mut records, id, kept);
+        if kept.is_none() {
+            Definition::set(view, &mut records, id, None);
+            points::state_volume(view, id.0).inspect(|it| batch.push(points::discard(it.id, now_millis)));
+        }
+        if !records.is_empty() {
+            batch.push(records);
+            commands.push(batch.into());
+        }
+    }
+    commands
+}

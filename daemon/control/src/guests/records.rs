@@ -1,0 +1,65 @@
+//! How what a host has read changes the record of a guest (docs/design/guests.md#guest-records).
+
+use raft_meta::MetaState;
+use xsan_api::GuestState;
+use xsan_cluster::guests::{GuestRecord, Parts};
+use xsan_cluster::maps::answers;
+use xsan_types::NodeId;
+
+/// A guest as one host defines it.
+#[derive(Clone, Debug)]
+pub struct Sighting {
+    /// Its name there.
+    pub name: String,
+    /// It is a guest of Proxmox VE.
+    pub is_proxmox: bool,
+    /// Its state there.
+    pub state: GuestState,
+    /// What holds its state there.
+    pub parts: Parts,
+}
+
+/// How strong the claim of a host is. Only a running guest shows which definition is current: the target of a migration has it
+/// paused, and a fenced one serves no volume. A volume also moves for a snapshot, so that alone decides only until it has run.
+fn rank(view: &MetaState, node: NodeId, state: GuestState, parts: &Parts, has_run: bool) -> [bool; 4] {
+    let runs = state == GuestState::Running && view.node(node).is_some_and(|it| answers(it.state));
+    let serves = parts.volumes(view).any(|id| view.hosts.served.get(&id).is_some_and(|it| it.node == node));
+    let is_defined = state != GuestState::Undefined && view.node(node).is_some();
+    [runs, is_defined, !has_run && !parts.disks.is_empty(), serves && (runs || !has_run)]
+}
+
+/// The record after `node` has seen the guest.
+pub fn seen(view: &MetaState, old: Option<GuestRecord>, node: NodeId, new: Sighting) -> GuestRecord {
+    let mut record = old.unwrap_or_else(|| GuestRecord { node, ..GuestRecord::default() });
+    let names = |parts: &Parts| parts.disks.iter().map(|(_, name)| name.clone()).collect();
+    if record.node != node {
+        let has_run = record.has_run;
+        if rank(view, node, new.state, &new.parts, has_run)
+            <= rank(view, record.node, record.state, &record.parts, has_run)
+        {
+            record.others.insert(node, names(&new.parts));
+            return record;
+        }
+        record.others.remove(&node);
+        if record.state != GuestState::Undefined && view.node(record.node).is_some() {
+            record.others.insert(record.node, names(&record.parts));
+        }
+    }
+    let Sighting { name, is_proxmox, state, parts } = new;
+    let has_run = record.has_run || state == GuestState::Running;
+    GuestRecord { name, is_proxmox, node, state, has_run, undefined_millis: 0, parts, others: record.others }
+}
+
+/// The record after `node` has stopped defining the guest.
+pub fn gone(mut record: GuestRecord, node: NodeId, now_millis: u64) -> GuestRecord {
+    record.others.remove(&node);
+    if record.node == node && record.state != GuestState::Undefined {
+        (record.state, record.undefined_millis) = (GuestState::Undefined, now_millis);
+    }
+    record
+}
+
+/// Whether `node` defines the guest, according to its record.
+pub fn is_on(record: &GuestRecord, node: NodeId) -> bool {
+    record.node == node && record.state != GuestState::Undefined || record.others.contains_key(&node)
+}
