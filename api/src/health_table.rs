@@ -451,12 +451,12 @@ health_codes! {
         page: "reference/volumes.md",
         may_block: true,
     }
-    /// A machine without a grant has asked for a volume over the network within the last 15 minutes. If it runs a
-    /// guest, its I/O waits or fails.
+    /// Within the last 15 minutes, a machine without a grant has asked for a volume over the network, or a local guest
+    /// for one that is not in its definition. The I/O of such a guest waits or fails.
     CLIENT_REFUSED {
         severities: &[Warning],
         subject: Some(Volume),
-        action: "If the machine should have the volume, run the `xsan grant add` command that the problem shows.",
+        action: "If the client should have the volume, run the command that the problem shows.",
         page: "use/access.md",
         may_block: true,
     }

@@ -127,11 +127,13 @@ pub(crate) struct NewVolume {
     pub labels: Labels,
     /// The ID of the backup that is restored to it.
     pub backup: Option<String>,
+    /// The volume of which that is a backup.
+    pub original: Option<VolumeId>,
 }
 
 impl NewVolume {
     pub fn new(creation: Creation, content: Content, labels: Labels) -> Self {
-        Self { creation, content, grants: Vec::new(), labels, backup: None }
+        Self { creation, content, grants: Vec::new(), labels, backup: None, original: None }
     }
 
     /// The volume as it would be, and the records to create with it.
@@ -150,6 +152,7 @@ impl NewVolume {
         let targets: Vec<Target> = policy.into_iter().chain([pool]).collect();
         defaults::apply(view, &mut records, name, &targets, &self.content, &self.grants)?;
         labels::put(view, &mut records, NEW_VOLUME, None, self.labels.clone());
+        self.original.inspect(|original| xsan_cluster::guests::RestoredFrom(*original).put(view, &mut records));
         Ok((VolumeSummary { labels: self.labels.clone(), ..objects::volume(&after, volume) }, records))
     }
 

@@ -59,7 +59,8 @@ pub(crate) async fn create(admin: Admin, caller: Caller, request: CreateImport, 
         let content = backup.as_ref().map_or(Content::Empty, |backup| {
             provision::restored(&view, &caller, original.map(|it| it.id), backup.provenance.was_restricted)
         });
-        let new = NewVolume::new(Creation { name, object, options }, content, labels);
+        let original = backup.as_ref().filter(|it| it.cluster == view.cluster).map(|it| it.volume);
+        let new = NewVolume { original, ..NewVolume::new(Creation { name, object, options }, content, labels) };
         new.plan(&view)?;
         options::check_supported(cluster, &new.creation.options).await?;
         let (node, hold) = (cluster.own_node(), cluster.env().random_u128());

@@ -78,10 +78,9 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     if request.incomplete.is_some() || request.copy_of.is_some() {
         guard::refuse_tenant(&caller, "create an incomplete volume")?;
     }
-    let content = request.copy_of.as_ref().map_or(Content::Empty, |original| {
-        let volume = (original.cluster == view.cluster.to_string()).then_some(VolumeId(original.volume_id));
-        provision::restored(&view, &caller, volume, Some(original.was_restricted))
-    });
+    let copy_of = request.copy_of.as_ref();
+    let original = copy_of.filter(|it| it.cluster == view.cluster.to_string()).map(|it| VolumeId(it.volume_id));
+    let content = copy_of.map_or(Content::Empty, |it| provision::restored(&view, &caller, original, Some(it.was_restricted)));
     let pool = provision::pool(&view, &caller, request.pool.as_deref(), request.policy.as_deref(), None)?;
     let ack = request.ack.as_deref().map(parse_ack).transpose()?;
     let size = volume_bytes(request.size)?;
@@ -110,7 +109,7 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
     let creation = Creation { name, object, options: changes };
     let grants = request.address.map(|asked| asked.grants).unwrap_or_default();
-    let new = NewVolume { creation, content, grants, backup: None, labels: request.labels };
+    let new = NewVolume { creation, content, grants, backup: None, original, labels: request.labels };
     Ok(Json(new.create(&*admin.cluster).await?))
 }
 

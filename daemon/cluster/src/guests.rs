@@ -204,6 +204,30 @@ impl PlanId {
     }
 }
 
+/// The volume whose backup was restored to a volume.
+#[derive(Serialize, Deserialize)]
+pub struct RestoredFrom(pub VolumeId);
+
+impl Record for RestoredFrom {
+    const TABLE: Table = Table::Plans;
+}
+
+/// The volume that takes the place of a deleted one in plans: it has its name, and is its complete restore.
+pub fn successor(view: &MetaState, deleted: VolumeId) -> Option<VolumeId> {
+    let named = view.volume_named(view.volumes.get(&deleted)?.name.as_str())?.id;
+    let RestoredFrom(original) = view.record(Some(named), "restored").ok()??;
+    (original == deleted && view.incomplete(named).is_none()).then_some(named)
+}
+
+impl RestoredFrom {
+    /// Records it for the volume that a batch creates, unless hosts of release 0.3.0 may still be in the cluster.
+    pub fn put(&self, view: &MetaState, records: &mut Transaction) {
+        if view.version() >= raft_meta::format::GUESTS_SINCE {
+            records.put(view, Some(raft_meta::NEW_VOLUME), "restored", self);
+        }
+    }
+}
+
 /// The volumes that have a label, except those that cannot be in a recovery point yet.
 pub fn labeled<'a>(view: &'a MetaState, label: &'a str) -> impl Iterator<Item = VolumeId> + 'a {
     let has_label = move |it: &VolumeId| xsan_api::Labels::from(view.labels(*it, None)).matches(label);

@@ -183,3 +183,18 @@ fn schedules_select_guests_and_labels_for_snapshots_and_backups() {
     assert_eq!(site.ok("backup list nas").as_array().map(Vec::len), Some(3));
     assert_eq!(site.run("health").code, 0, "{}", site.health());
 }
+
+#[test]
+fn a_volume_that_is_restored_under_its_name_returns_to_its_schedule() {
+    let site = site();
+    site.ok("backup schedule set disks sys --to nas --every 1d");
+    site.ok("backup schedule run disks --wait");
+    site.ok("volume delete sys --yes");
+    site.ok("volume create sys --size 8MiB");
+    assert!(site.health().contains("BACKUP_VOLUME_SKIPPED"), "an empty volume of that name is no successor");
+    site.ok("volume delete sys --yes --now");
+    site.ok("backup restore sys sys --from nas");
+    let listed = || site.ok("backup schedule show disks");
+    eventually("it succeeds the deleted one", || (listed()["volumes"] == json!(["sys"])).ok_or_else(|| listed().to_string()));
+    site.ok("backup schedule run disks --wait");
+}

@@ -6,6 +6,7 @@
 pub(crate) mod backups;
 mod form;
 pub(crate) mod grants;
+pub(crate) mod guests;
 pub(crate) mod hosts;
 pub(crate) mod identities;
 pub(crate) mod jobs;
@@ -29,9 +30,10 @@ use maud::html;
 pub(crate) use plan::{Action, Outcome};
 use xsan_api::client::ClientError;
 
-const ALL: [&[Action]; 13] = [
+const ALL: [&[Action]; 14] = [
     backups::ALL,
     grants::ALL,
+    guests::ALL,
     hosts::ALL,
     identities::ALL,
     jobs::ALL,

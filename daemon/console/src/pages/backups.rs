@@ -73,7 +73,7 @@ fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
         @for one in &cx.status.backup_schedules { tr data-key=(one.name) {
             @let subject = &[("id", one.name.as_str())];
             th scope="row" { (one.name) }
-            td { @if one.all_guests { (guests(one)) } @else { (names(&one.volumes)) } }
+            td { @if one.all_guests { (guests(one)) } @else if one.guest.is_some() || one.volume_label.is_some() { (one.selection()) } @else { (names(&one.volumes)) } }
             td { @match repositories.iter().find(|it| it.place.as_ref() == Some(&one.place)) {
                 Some(repository) => a href=(route!("/backups/{}", repository.name)) { (repository.name) },
                 None => {

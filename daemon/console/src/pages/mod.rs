@@ -3,6 +3,7 @@
 mod access;
 mod backups;
 mod capacity;
+mod guests;
 mod history;
 mod hosts;
 mod jobs;
@@ -29,6 +30,8 @@ pub(crate) async fn serve(cx: &Context, path: &str) -> Result<Page, ClientError>
         [] => Ok(overview::page(cx).await),
         ["hosts"] => Ok(hosts::map(cx).await),
         ["hosts", name] => hosts::node(cx, name).await,
+        ["guests"] => Ok(guests::list(cx)),
+        ["guests", id] => guests::one(cx, id).await,
         ["volumes"] => Ok(volumes::list(cx)),
         ["volumes", name] => volume::page(cx, name).await,
         ["trash"] => volumes::trash(cx).await,

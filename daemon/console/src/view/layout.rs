@@ -11,6 +11,7 @@ use xsan_api::client::ClientError;
 pub(crate) enum Section {
     Overview,
     Hosts,
+    Guests,
     Volumes,
     Pools,
     Backups,
@@ -20,9 +21,10 @@ pub(crate) enum Section {
     Settings,
 }
 
-const NAVIGATION: [(Section, &str, &str, &str); 9] = [
+const NAVIGATION: [(Section, &str, &str, &str); 10] = [
     (Section::Overview, "Overview", "/", "M4 4h7v9H4zM15 4h5v5h-5zM15 13h5v7h-5zM4 17h7v3H4z"),
     (Section::Hosts, "Hosts", "/hosts", "M3 4h18v6H3zM3 14h18v6H3zM7 7h.01M7 17h.01"),
+    (Section::Guests, "Guests", "/guests", "M3 4h18v12H3zM8 20h8M12 16v4"),
     (Section::Volumes, "Volumes", "/volumes", "M4 6a8 3 0 1016 0A8 3 0 104 6v12a8 3 0 0016 0V6M4 12a8 3 0 0016 0"),
     (Section::Pools, "Pools", "/pools", "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5"),
     (Section::Backups, "Backups", "/backups", "M3 4h18v5H3zM5 9v11h14V9M10 13h4"),

@@ -18,6 +18,7 @@ use std::time::Duration;
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::{AllGuests, ScheduledLabel};
 use xsan_cluster::clock::FUTURE_MILLIS_MAX;
+use xsan_cluster::guests::successor;
 use xsan_cluster::maps::answers;
 use xsan_cluster::zone::Zone;
 use xsan_types::{NodeId, VolumeId};
@@ -179,6 +180,11 @@ pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
         return Step::Propose(
             BackupCommand::Finish { id, number: attempt.number, seconds, sent_bytes: None, error }.into(),
         );
+    }
+    let listed = view.backup_schedules.values().filter(|it| it.running.is_none()).flat_map(|it| &it.settings.volumes);
+    let deleted = listed.filter(|id| view.volume(**id).is_none() || view.is_trashed(**id));
+    if let Some(command) = deleted.filter_map(|old| settings::replace_volume(view, *old, successor(view, *old)?).next()).next() {
+        return Step::Propose(command);
     }
     let is_idle = |it: &&BackupSchedule| it.running.is_none() && has_work(view, it);
     let mut idle: Vec<&BackupSchedule> = view.backup_schedules.values().filter(is_idle).collect();
