@@ -298,7 +298,7 @@ operations! {
     GET "/v1/replication/groups" list_groups() -> Vec<ReplicationInfo>, Viewer;
     /// Replicate a group of volumes
     POST "/v1/replication/groups" create_group(; CreateReplication) -> ReplicationInfo,
-        Admin.audits("guest name peer volumes");
+        Admin.audits("excluded_guests guest name peer volumes");
     /// Show a replication group and its recovery points
     GET "/v1/replication/groups/{name}" show_group(name) -> ReplicationInfo, Viewer;
     /// Change a replication group
@@ -315,7 +315,7 @@ operations! {
     POST "/v1/replication/groups/{name}/test" test_group(name; TestReplication) -> TestedReplication,
         Admin.audits("point");
     /// Show the definition of a replicated guest
-    GET "/v1/replication/groups/{name}/guest" replicated_guest(name) ? PointQuery -> ReplicatedGuest, Admin;
+    GET "/v1/replication/groups/{name}/guest" replicated_guest(name) ? PointQuery -> GuestDefinition, Admin;
 
     // Repositories
     /// List backup repositories

@@ -75,7 +75,7 @@ pub struct SiteInfo {
     pub error: Option<String>,
 }
 
-/// Starts to replicate a group. It has either volumes, a label or a guest.
+/// Starts to replicate a group. It has either volumes, a label, a guest or all guests.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CreateReplication {
     /// Its name on both sites.
@@ -87,7 +87,7 @@ pub struct CreateReplication {
     pub settings: ChangeReplication,
 }
 
-/// Changes a group. What is omitted stays. Only `keep_days` can be changed at the replica.
+/// Changes a group. What is omitted stays. Only the history can be changed at the replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ChangeReplication {
@@ -95,14 +95,26 @@ pub struct ChangeReplication {
     pub volumes: Option<Vec<String>>,
     /// A selector such as `app=shop`. The group has the volumes that match it.
     pub label: Option<String>,
-    /// A guest of libvirt. The group has its disks and its definition.
+    /// A guest. The group has its disks, its definition, its UEFI variables and its TPM state.
     pub guest: Option<String>,
+    /// Give every guest, including future ones, a group of its own, whose name begins with this one's.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub all_guests: bool,
+    /// The guests that `all_guests` omits. They replace the previous list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub excluded_guests: Option<Vec<String>>,
     /// The time between two rounds. Default: 60.
     pub every_seconds: Option<u32>,
     /// The age from which health warns. Default: 300 more than twice the interval.
     pub warn_seconds: Option<u32>,
     /// For how many days this site keeps the points that it has received. Default: 7.
     pub keep_days: Option<u32>,
+    /// For how many months it keeps the first point of each.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_months: Option<u32>,
+    /// For how many years it keeps the first point of each.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_years: Option<u32>,
 }
 
 /// The role of a site in a group.
@@ -154,6 +166,16 @@ pub struct ReplicationInfo {
     pub warn_seconds: u32,
     /// For how many days this site keeps the points that it has received.
     pub keep_days: u32,
+    /// See [`ChangeReplication::keep_months`].
+    pub keep_months: u32,
+    /// See [`ChangeReplication::keep_years`].
+    pub keep_years: u32,
+    /// It only creates a group for each guest, and has no volumes or points of its own.
+    pub all_guests: bool,
+    /// The guests that it omits.
+    pub excluded_guests: Vec<String>,
+    /// The groups that it has created.
+    pub groups: Vec<String>,
     /// A forced failover would lose the writes of at most so many seconds; null: the replica has no recovery point yet.
     pub age_seconds: Option<u64>,
     /// On a primary, the space that all snapshots of its volumes keep, including those held for the peer. Only in lists.
@@ -250,16 +272,6 @@ pub struct PointQuery {
     pub point: Option<String>,
 }
 
-/// A definition of a group's guest.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct ReplicatedGuest {
-    /// libvirt's domain XML, as the primary had it.
-    pub definition: String,
-    /// Pairs of a target device and the name of its volume.
-    pub disks: Vec<(String, String)>,
-}
-
 impl ReplicationInfo {
     /// The role of this site, for people.
     pub fn role_in_text(&self) -> String {
@@ -273,7 +285,7 @@ impl ReplicationInfo {
 
     /// The age of the newest recovery point, for people.
     pub fn age_in_text(&self) -> String {
-        self.age_seconds.map_or_else(|| "none yet".to_owned(), in_words)
+        self.age_seconds.map_or_else(|| if self.all_guests { "-" } else { "none yet" }.to_owned(), in_words)
     }
 
     /// What it is doing, or why it does not proceed.
@@ -287,6 +299,7 @@ impl ReplicationInfo {
             _ if self.role == ReplicationRole::Primary && self.peer_role == Some(self.role) => {
                 "two primaries".to_owned()
             }
+            (None, ..) if self.all_guests => format!("all guests, in {}", crate::text::counted(self.groups.len(), "group")),
             (Some(error), Some(progress), _) => format!("{error} (copied {progress})"),
             (Some(error), ..) => error.clone(),
             (_, Some(progress), _) => format!("copying, {progress}"),

@@ -66,6 +66,14 @@ impl StoredGuest {
         Ok(Self { platform, name, definition, files: files.unwrap_or_default(), disks, skipped })
     }
 
+    /// Whether this host has the guest, under any name.
+    pub async fn is_defined_here(&self, status: &ClusterStatus) -> Result<bool, Error> {
+        match stopped_guest(status, self).await {
+            Err(Error::Refused(cause)) if cause.error_kind() == NotFound => Ok(false),
+            found => found.map(|_| true),
+        }
+    }
+
     fn has(&self, layer: &Layer) -> bool {
         self.disks.iter().any(|(target, _)| *target == layer.target)
     }

@@ -15,7 +15,7 @@ use xsan_access::defaults::Content;
 use xsan_api::op;
 use xsan_api::{
     AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, Labels, PointQuery,
-    PromoteReplication, ReplicatedGuest, ReplicationInfo, SiteInfo, SiteInvitation, TestReplication, TestedReplication,
+    PromoteReplication, GuestDefinition, ReplicationInfo, SiteInfo, SiteInvitation, TestReplication, TestedReplication,
 };
 use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;
@@ -24,7 +24,7 @@ use xsan_cluster::rpc::Operation;
 use xsan_cluster::{ClusterError, Facts};
 use xsan_env::Mutex;
 use xsan_replication::space::{self, PoolSpace, TIGHT_PERCENT};
-use xsan_replication::{Site, damage, groups, peers, status};
+use xsan_replication::{Site, all_guests, damage, groups, peers, status};
 use xsan_types::{ErrorKind, PoolId};
 
 const CHECK_SPACE_EVERY: Duration = Duration::from_secs(3);
@@ -103,6 +103,11 @@ async fn commit(
 
 async fn create(admin: Admin, Json(request): Json<CreateReplication>) -> Answer<ReplicationInfo> {
     let site = site(&admin)?;
+    if request.settings.all_guests {
+        site.scheduler.refresh_guests().await?;
+        let CreateReplication { name, peer, settings } = &request;
+        return commit(&admin, name, |view, batch| all_guests::set(view, batch, name, Some(peer), settings)).await;
+    }
     let members = groups::members(site, &request.name, &request.settings).await?;
     let mut created =
         commit(&admin, &request.name, |view, batch| groups::create(site, view, batch, &request, members.as_ref()))
@@ -117,14 +122,23 @@ async fn change(
     Json(request): Json<ChangeReplication>,
 ) -> Answer<ReplicationInfo> {
     let site = site(&admin)?;
+    if all_guests::exists(&*admin.current_view().await, &name) {
+        return commit(&admin, &name, |view, batch| all_guests::set(view, batch, &name, None, &request)).await;
+    }
     let members = groups::members(site, &name, &request).await?;
     commit(&admin, &name, |view, batch| groups::change(site, view, batch, &name, &request, members.as_ref())).await
 }
 
 async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     let site = site(&admin)?;
-    transact_batch(&*admin.cluster, |view, _, batch| groups::delete(site, view, batch, &name).map(|()| Done {}))
-        .await?;
+    let deleted = transact_batch(&*admin.cluster, |view, _, batch| {
+        match all_guests::exists(view, &name) {
+            true => all_guests::delete(view, batch, &name),
+            false => groups::delete(site, view, batch, &name)?,
+        }
+        Ok(Done {})
+    });
+    deleted.await?;
     done(groups::finish_deletion(site, &name).await)
 }
 
@@ -191,8 +205,8 @@ async fn test(
     Ok(Json(tested))
 }
 
-async fn guest(admin: Admin, Path(name): Path<String>, Query(query): Query<PointQuery>) -> Answer<ReplicatedGuest> {
-    Ok(Json(groups::guest(&admin.cluster.view(), &name, query.point.as_deref())?))
+async fn guest(admin: Admin, Path(name): Path<String>, Query(query): Query<PointQuery>) -> Answer<GuestDefinition> {
+    Ok(Json(groups::guest(site(&admin)?, &name, query.point.as_deref()).await?))
 }
 
 fn pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {

@@ -76,7 +76,8 @@ fn compute(facts: &Facts, events: &[Event], now_millis: u64, nbd: &[String]) -> 
     problems.extend(xsan_access::health::warnings(&facts.view, facts.reports().flat_map(|report| &report.refused)));
     problems.extend(xsan_replication::status::add_to(&mut status, &facts.view, now_millis));
     let schedules = status.backup_schedules.iter().chain(&status.snapshot_schedules);
-    let evidence = xsan_control::backups::subjects::evidence(&facts.view, schedules, now_millis);
+    let mut evidence = xsan_control::backups::subjects::evidence(&facts.view, schedules, now_millis);
+    evidence.extend(xsan_replication::coverage::evidence(&facts.view, now_millis));
     problems.extend(xsan_control::guests::protection::add_to(&mut status, facts, &evidence));
     add_problems(&mut status, problems);
     status

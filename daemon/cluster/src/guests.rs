@@ -213,8 +213,8 @@ impl Record for RestoredFrom {
 }
 
 /// The volume that takes the place of a deleted one in plans: it has its name, and is its complete restore.
-pub fn successor(view: &MetaState, deleted: VolumeId) -> Option<VolumeId> {
-    let named = view.volume_named(view.volumes.get(&deleted)?.name.as_str())?.id;
+pub fn successor(view: &MetaState, deleted: VolumeId, last_name: &str) -> Option<VolumeId> {
+    let named = view.volume_named(last_name)?.id;
     let RestoredFrom(original) = view.record(Some(named), "restored").ok()??;
     (original == deleted && view.incomplete(named).is_none()).then_some(named)
 }

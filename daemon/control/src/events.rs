@@ -238,6 +238,8 @@ fn volume(before: &MetaState, now: &MetaState, volume: &Volume, mut add: impl Fn
 fn is_routine(view: &MetaState, pin: PinId, snapshot: &Snapshot) -> bool {
     snapshot.is_scheduled
         || snapshot.name.as_str().starts_with("backup-schedule-")
+        || snapshot.name.as_str().starts_with(xsan_api::SCHEDULED_POINT)
+        || xsan_cluster::points::is_state_volume(view, pin.volume)
         || view.replicated(pin.volume).is_some_and(|member| member.roots.contains(&pin.root))
 }
 

@@ -1,13 +1,16 @@
 //! What the replica of a group has, according to the metadata of its primary. Pure.
 
-use crate::records::{Group, Named};
+use crate::records::{AllGuests, Group, Named, Peer, Selection};
 use raft_meta::MetaState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use xsan_api::PointKind;
+use xsan_cluster::guests::{GuestId, PlanId};
+use xsan_cluster::points::{Doubt, Evidence, Point, is_state_volume};
 use xsan_types::VolumeId;
 
 /// How a recovery point has a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Covered {
+pub(crate) enum Covered {
     /// It equals the volume at the time of the point.
     Whole,
     /// It may have outdated blocks.
@@ -18,7 +21,7 @@ pub enum Covered {
 
 /// A recovery point of the other site.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Coverage {
+pub(crate) struct Coverage {
     /// The ID of the point.
     pub point: u64,
     /// When the volumes were last known to have this content.
@@ -29,14 +32,64 @@ pub struct Coverage {
     pub volumes: BTreeMap<VolumeId, Covered>,
 }
 
-/// The newest point that the replica has and can read. `None`: it has none, or it is not the replica of this site.
-pub fn newest_readable(view: &MetaState, group: &str) -> Option<Coverage> {
-    of(&Group::get(view, group).ok()??)
+/// What each group of which this site is the primary has of its guest or its volumes.
+pub fn evidence(view: &MetaState, now_millis: u64) -> Vec<Evidence> {
+    let of_plan = |name: &str, peer: &str| Evidence {
+        kind: PointKind::Replica,
+        plan: name.to_owned(),
+        place: Some(peer.to_owned()),
+        guest: None,
+        volumes: BTreeSet::new(),
+        point: None,
+        late_seconds: None,
+        is_working: false,
+    };
+    let mut all = Vec::new();
+    for (name, group) in Group::all(view).filter(|(_, group)| !group.role.is_replica()) {
+        let (guest, volumes) = match &group.settings.selection {
+            Selection::Guest(guest) => (PlanId::Group(group.id).guest(view, guest).map(|(id, _)| id), BTreeSet::new()),
+            _ => (None, group.selected().map(|(_, volume)| volume).collect()),
+        };
+        let point = point(view, &group, guest);
+        let age = point.as_ref().map(|point| now_millis.saturating_sub(point.created_millis) / 1000);
+        let late = age.filter(|age| *age > group.settings.warn_after_seconds().into());
+        let late_seconds = late.map(|age| age.saturating_sub(group.settings.every_seconds.into()));
+        let is_working = late.is_none() && group.fault.is_none();
+        all.push(Evidence { guest, volumes, point, late_seconds, is_working, ..of_plan(name, &group.peer) });
+    }
+    for (name, plan) in AllGuests::all(view) {
+        all.extend(plan.waiting(view).into_iter().map(|(id, _)| Evidence { guest: Some(id), ..of_plan(name, &plan.peer) }));
+    }
+    all
 }
 
-/// Whether both sites had feature version 26 in the last round. Release 0.3.0 has an older one.
-pub fn is_peer_current(view: &MetaState, group: &str) -> bool {
-    Group::get(view, group).is_ok_and(|group| group.is_some_and(|group| group.marks.report.is_some()))
+/// The newest point of the replica, as the primary knows it.
+fn point(view: &MetaState, group: &Group, guest: Option<GuestId>) -> Option<Point> {
+    let (created_millis, peer) = (group.confirmed()?.current_millis, &group.peer);
+    let doubtful = |doubt| Some(Point { created_millis, doubt: Some(doubt), ..Point::default() });
+    let coverage = match of(group) {
+        None => return doubtful(Doubt::Unreadable(format!("site {peer} has no readable recovery point"))),
+        _ if !Peer::get(view, peer).is_ok_and(|peer| peer.is_some_and(|peer| peer.is_reached)) => {
+            return doubtful(Doubt::Unchecked(format!("site {peer} does not respond")));
+        }
+        Some(coverage) if !coverage.is_checked => {
+            return doubtful(Doubt::Unchecked(format!("site {peer} has not said whether it can read its recovery point")));
+        }
+        Some(coverage) => coverage,
+    };
+    let with = |wanted: &'static [Covered]| coverage.volumes.iter().filter(move |(_, it)| wanted.contains(it)).map(|(id, _)| *id);
+    let described = group.marks.descriptions.get(&coverage.point).cloned().unwrap_or_default();
+    let has_state = with(&[Covered::Whole]).any(|volume| is_state_volume(view, volume));
+    Some(Point {
+        created_millis,
+        volumes: with(&[Covered::Whole, Covered::Suspect]).map(|volume| (volume, 0)).collect(),
+        suspect: with(&[Covered::Suspect]).collect(),
+        has_definition: guest.is_some() && described.guest == guest,
+        has_firmware: has_state && described.has_firmware,
+        has_tpm: has_state && described.has_tpm,
+        omissions: described.omissions,
+        ..Point::default()
+    })
 }
 
 pub(crate) fn of(group: &Group) -> Option<Coverage> {

@@ -4,22 +4,23 @@
 mod selection;
 
 pub use selection::Selected;
-pub(crate) use selection::select;
+pub(crate) use selection::{is_free, select};
 
-use crate::records::{GROUPS_MAX, Group, Guest, Named, Peer, Point, Promotion, Role, Selection, Settings, volume_name};
-use crate::retention::KEEP_DAYS_MAX;
+use crate::records::{AllGuests, GROUPS_MAX, Group, Guest, Named, Peer, Point, Promotion, Role, Selection, Settings, volume_name};
+use crate::retention::{KEEP_DAYS_MAX, PERIODS_MAX};
 use crate::site::Site;
 use crate::{Result, invalid, overtaken, refused, store, watch};
 use raft_meta::ownership::OwnershipCommand;
-use raft_meta::{Batch, MetaState, Name, PinId};
+use raft_meta::{Batch, MetaState, Name, Periods, PinId};
 use std::collections::BTreeMap;
 use xsan_api::{
-    ChangeReplication, CreateReplication, ErrorCode, PromoteReplication, RecoveryPoint, ReplicatedGuest, command,
+    ChangeReplication, CreateReplication, ErrorCode, GuestDefinition, PromoteReplication, RecoveryPoint, command,
 };
 use xsan_cluster::ClusterError;
+use xsan_cluster::points::is_state_volume;
 use xsan_types::{ErrorKind, VolumeId};
 
-const EVERY_SECONDS: u32 = 60;
+pub(crate) const EVERY_SECONDS: u32 = 60;
 
 fn selection_of(change: &ChangeReplication) -> Result<Option<Selection>> {
     match (&change.volumes, &change.label, &change.guest) {
@@ -38,16 +39,28 @@ pub async fn members(site: &Site, name: &str, change: &ChangeReplication) -> Res
         None => return Ok(None),
         Some(Selection::Volumes) => Selected::named(&view, change.volumes.iter().flatten())?,
         Some(Selection::Label(label)) => Selected::labeled(&view, name, &label),
-        Some(Selection::Guest(guest)) => {
-            let (id, _) = site.scheduler.guest_with_volumes(&guest).await?;
-            Selected::of_guest(site, &guest, |view| Some((id, xsan_cluster::guests::GuestRecord::of(view, id)?)))
-                .await?
-        }
+        Some(Selection::Guest(guest)) => Selected::of_named_guest(site, name, &guest).await?,
     };
     match selected.volumes.is_empty() {
         true => invalid("the group would have no volumes", "see `xsan volume list`; a volume can be in only one group"),
-        false => Ok(Some(selected)),
+        false => Ok(Some(selected.explicit())),
     }
+}
+
+/// Checks that a group, or a plan of all guests, can be created.
+pub(crate) fn check_new(view: &MetaState, name: &str, peer: &str) -> Result<()> {
+    name.parse::<Name>()?;
+    if Group::get(view, name)?.is_some() || AllGuests::get(view, name)?.is_some() {
+        return Err(refused(ErrorKind::Exists, format!("replication group {name} exists already"), "use another name"));
+    }
+    if Peer::get(view, peer)?.is_none() {
+        let next_step = format!("invite it with `{}`", command!("replication invite {}", peer));
+        return Err(refused(ErrorKind::NotFound, format!("this cluster has no peer {peer:?}"), &next_step));
+    }
+    if Group::all(view).count() >= GROUPS_MAX {
+        return invalid(format!("a cluster can have {GROUPS_MAX} replication groups"), "");
+    }
+    Ok(())
 }
 
 /// Creates a group whose primary is this site. `selected` is the result of [`members`].
@@ -59,17 +72,7 @@ pub fn create(
     selected: Option<&Selected>,
 ) -> Result<()> {
     let CreateReplication { name, peer, settings: change } = request;
-    name.parse::<Name>()?;
-    if Group::get(view, name)?.is_some() {
-        return Err(refused(ErrorKind::Exists, format!("replication group {name} exists already"), "use another name"));
-    }
-    if Peer::get(view, peer)?.is_none() {
-        let next_step = format!("invite it with `{}`", command!("replication invite {}", peer));
-        return Err(refused(ErrorKind::NotFound, format!("this cluster has no peer {peer:?}"), &next_step));
-    }
-    if Group::all(view).count() >= GROUPS_MAX {
-        return invalid(format!("a cluster can have {GROUPS_MAX} replication groups"), "");
-    }
+    check_new(view, name, peer)?;
     let Some(selection) = selection_of(change)? else {
         return invalid("a group needs volumes, a label or a guest", "");
     };
@@ -88,8 +91,8 @@ pub fn change(
     selected: Option<&Selected>,
 ) -> Result<()> {
     let group = Group::find(view, name)?;
-    if group.role != Role::Primary
-        && *change != (ChangeReplication { keep_days: change.keep_days, ..ChangeReplication::default() })
+    let &ChangeReplication { keep_days, keep_months, keep_years, .. } = change;
+    if group.role != Role::Primary && *change != (ChangeReplication { keep_days, keep_months, keep_years, ..ChangeReplication::default() })
     {
         return invalid(
             format!("this site is not the primary of group {name}, so it can change only its own history"),
@@ -115,9 +118,18 @@ fn apply(
     };
     group.settings.check()?;
     group.keep_days = change.keep_days.unwrap_or(group.keep_days);
-    if group.keep_days > KEEP_DAYS_MAX {
+    let Periods { monthly, yearly } = &mut group.marks.periods;
+    (*monthly, *yearly) = (change.keep_months.unwrap_or(*monthly), change.keep_years.unwrap_or(*yearly));
+    if change.all_guests || change.excluded_guests.is_some() {
+        return invalid(format!("{name} is a single group, and cannot select all guests"), "use another name for that");
+    }
+    if group.marks.periods != Periods::default() && view.version() < raft_meta::format::GUESTS_SINCE {
+        return invalid("months and years need release 0.4.0 on all hosts", "run `xsan cluster upgrade finalize`");
+    }
+    let Periods { monthly, yearly } = PERIODS_MAX;
+    if group.keep_days > KEEP_DAYS_MAX || group.marks.periods.monthly > monthly || group.marks.periods.yearly > yearly {
         return invalid(
-            format!("a site keeps recovery points for at most {KEEP_DAYS_MAX} days"),
+            format!("a site keeps recovery points for at most {KEEP_DAYS_MAX} days, {monthly} months and {yearly} years"),
             "use backups for longer times",
         );
     }
@@ -290,12 +302,14 @@ pub fn point(
 ) -> Result<(RecoveryPoint, Vec<Source>)> {
     let group = Group::find(view, name)?;
     let point = find_point(view, name, &group, point)?;
-    let pins = point.pins.iter().map(|(key, pin)| (*pin, group.marks.flaw(point.id, *key).suspicion()));
+    let disks = point.pins.iter().filter(|(_, pin)| !is_state_volume(view, pin.volume));
+    let pins = disks.map(|(key, pin)| (*pin, group.marks.flaw(point.id, *key).suspicion()));
     Ok((crate::status::point(view, &group, point, now_millis), pins.collect()))
 }
 
-/// The guest of a group, as it is now or in a recovery point.
-pub fn guest(view: &MetaState, name: &str, point: Option<&str>) -> Result<ReplicatedGuest> {
+/// The guest of a group with its files, as it is now or in a recovery point.
+pub async fn guest(site: &Site, name: &str, point: Option<&str>) -> Result<GuestDefinition> {
+    let view = &*site.member().newest_view().await?;
     let group = Group::find(view, name)?;
     let point = point.map(|point| find_point(view, name, &group, Some(point))).transpose()?;
     let found =
@@ -307,5 +321,19 @@ pub fn guest(view: &MetaState, name: &str, point: Option<&str>) -> Result<Replic
     // A primary keeps the points, but not the members, that it has had as a replica.
     let volume = |key| point.map_or(group.members.get(&key).map(|it| it.volume), |it| Some(it.pins.get(&key)?.volume));
     let disk = |(target, key)| Some((target, volume_name(view, volume(key)?)?.to_owned()));
-    Ok(ReplicatedGuest { definition, disks: disks.into_iter().filter_map(disk).collect() })
+    let hypervisor = if definition.trim_start().starts_with('<') { "libvirt" } else { "proxmox" }.to_owned();
+    let name = if let Selection::Guest(guest) = &group.settings.selection { guest.clone() } else { String::new() };
+    let mut guest = GuestDefinition { hypervisor, name, definition, disks: disks.into_iter().filter_map(disk).collect(), files: Vec::new() };
+    // The volumes of a replica may be between two points.
+    let point = point.or(group.intact_points(view).last().filter(|_| group.role.is_replica()));
+    let mut volumes = match point {
+        Some(point) => Vec::from_iter(point.pins.values().map(|pin| pin.volume)),
+        None => group.selected().map(|(_, volume)| volume).collect(),
+    };
+    volumes.retain(|volume| is_state_volume(view, *volume));
+    if let Some(&volume) = volumes.first() {
+        let snapshot = point.map(|point| point.name(view));
+        guest.files = site.scheduler.read_state(volume, snapshot.as_deref()).await?.shown(Vec::new()).files;
+    }
+    Ok(guest)
 }

@@ -5,12 +5,13 @@
 //! | `records`, `definitions`, `store` | what the metadata stores (docs/format/replication.md), and the batch that changes a group |
 //! | `roles`, `marks`, `retention`, [`space`], [`damage`], [`status`], [`coverage`] | the rules. Pure, except for the leader's checks |
 //! | `invitation`, `protocol`, `chunks`, `digests` | what sites send each other (docs/protocol/replication.md) |
-//! | [`peers`], [`groups`] | the administrative operations |
+//! | [`peers`], [`groups`], [`all_guests`] | the administrative operations |
 //! | `site`, `replicator`, `watch`, `tasks` | this cluster's end of a connection, the polling of peers, and a host's tasks |
 //! | `source`, `replica` | the two ends of a round |
 //! | `decoders` | what the fuzzer calls |
 #![forbid(unsafe_code)]
 
+pub mod all_guests;
 mod chunks;
 pub mod coverage;
 pub mod damage;

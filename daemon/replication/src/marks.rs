@@ -1,6 +1,6 @@
 //! The flaws of points, and what a replica reports of them (docs/design/replication.md#flaws). Pure.
 
-use crate::records::{Alarm, Flaw, Group, Key, Marks, Point, PointId, Report};
+use crate::records::{Alarm, Flaw, Group, Key, Marks, Point, PointId, Report, Role, Selection, VOLUMES_MAX, volume_name};
 use raft_meta::MetaState;
 use raft_meta::format::GUESTS_SINCE;
 use std::ops::Range;
@@ -94,6 +94,19 @@ impl Group {
         (view.version() >= GUESTS_SINCE).then(|| self.intact_points(view).last().map_or_default(of))
     }
 
+    /// Remembers the selected members of a primary that were deleted. Only a list has to account for one that is gone for good.
+    pub fn note_lost(&mut self, view: &MetaState) {
+        let deleted = Vec::from_iter(self.selected().filter(|(_, volume)| volume_name(view, *volume).is_none()));
+        for (key, volume) in deleted.into_iter().filter(|_| self.role == Role::Primary) {
+            let name = view.volumes.get(&volume).map_or_else(|| volume.to_string(), |it| it.name.to_string());
+            if self.marks.lost.len() < VOLUMES_MAX {
+                self.marks.lost.entry(key).or_insert((volume, name));
+            }
+        }
+        let is_list = self.settings.selection == Selection::Volumes;
+        self.marks.lost.retain(|_, (volume, _)| is_list || view.volume(*volume).is_some());
+    }
+
     /// The marks that still apply.
     pub fn needed_marks(&self) -> Marks {
         let (mut marks, in_transfer) = (self.marks.clone(), self.transfer.as_ref().map(|transfer| transfer.point));
@@ -106,6 +119,11 @@ impl Group {
         marks.half_written.retain(|key, _| member(key).is_some_and(|member| member.is_torn));
         marks.omitted.retain(|key, _| member(key).is_some());
         marks.alarms.retain(|key, _| member(key).is_some());
-        if self.role.is_replica() { Marks { report: None, released: None, ..marks } } else { marks }
+        let known = [self.confirmed(), self.offer()].map(|point| point.map(|point| point.id));
+        marks.descriptions.retain(|id, it| known.contains(&Some(*id)) && *it != Description::default());
+        match self.role.is_replica() {
+            true => Marks { report: None, released: None, descriptions: [].into(), lost: [].into(), awaits_guest: true, ..marks },
+            false => marks,
+        }
     }
 }

@@ -125,14 +125,12 @@ pub(crate) struct OfferedVolume {
     pub size: u64,
     pub has_base: bool,
     pub is_encrypted: bool,
-    /// Release 0.3.0 does not say.
-    #[serde(default)]
-    pub is_shared: Option<bool>,
-    /// Its ack mode is `persisted`.
-    #[serde(default)]
-    pub is_persisted: bool,
-    #[serde(default)]
-    pub is_suspect: bool,
+    /// Its settings. Release 0.3.0 does not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traits: Option<xsan_api::VolumeTraits>,
+    /// It has the state of the group's guest, under this key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_key: Option<xsan_cluster::points::StateKey>,
     pub is_restricted: bool,
     /// The grants of a restricted volume. Release 0.3.0 does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]

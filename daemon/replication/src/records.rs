@@ -69,6 +69,7 @@ macro_rules! named {
 
 named!(
     Peer "peer/" "peer",
+    AllGuests "all/" "replication group",
     Marks "marks/" "the marks of",
     Guest "guest/" "the definition of",
     // The metadata keeps what has this prefix off the data disks.
@@ -265,6 +266,25 @@ pub(crate) struct Marks {
     pub report: Option<Report>,
     /// The newest point of the replica, if the primary has released its snapshots.
     pub released: Option<Point>,
+    /// What the points of a primary have of their guest.
+    pub descriptions: BTreeMap<PointId, Description>,
+    /// The members of a primary that were deleted, each with its last name.
+    pub lost: BTreeMap<Key, (VolumeId, String)>,
+    /// The guest has not run at this site since it was a replica, so what its hypervisor has may be outdated.
+    pub awaits_guest: bool,
+    /// For how many months and years a replica keeps the first point of each.
+    pub periods: raft_meta::Periods,
+}
+
+/// What a point has of a guest.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Description {
+    /// The guest whose definition of that instant it has.
+    pub guest: Option<xsan_cluster::guests::GuestId>,
+    pub has_firmware: bool,
+    pub has_tpm: bool,
+    /// Why it lacks something.
+    pub omissions: Vec<String>,
 }
 
 pub(crate) type Flaws = BTreeMap<Key, Flaw>;
@@ -300,6 +320,19 @@ pub(crate) struct Report {
     pub is_damaged: bool,
     /// A new point would be better, even with the same content.
     pub wants_point: bool,
+}
+
+/// A plan that gives each guest a group of its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AllGuests {
+    pub peer: String,
+    pub excluded: std::collections::BTreeSet<String>,
+    pub every_seconds: u32,
+    pub warn_seconds: Option<u32>,
+    /// The IDs of its groups, each with whether it has these settings.
+    pub groups: BTreeMap<u64, bool>,
+    /// Why a guest has no group.
+    pub fault: Option<String>,
 }
 
 /// The guest of a group.

@@ -1,13 +1,14 @@
 //! What people are told about replication. Pure.
 
 use crate::Result;
-use crate::records::{Fault, Flaw, Group, Named, Peer, Point, Role, Selection, Unfound, name_at};
+use crate::records::{AllGuests, Fault, Flaw, Group, Named, Peer, Point, Role, Selection, Unfound, name_at};
 use raft_meta::MetaState;
 use xsan_api::text::{in_words, names};
 use xsan_api::{
     ClusterStatus, HealthCode, JobStatus, Problem, RecoveryPoint, ReplicationInfo, ReplicationRole,
     ReplicationTransfer, Severity, command,
 };
+use xsan_cluster::points::is_state_volume;
 use xsan_types::format_bytes;
 
 /// The start of the names of the snapshots that keep what only this site has.
@@ -20,7 +21,7 @@ fn seconds_since(millis: u64, now_millis: u64) -> u64 {
 pub(crate) fn point(view: &MetaState, group: &Group, point: &Point, now_millis: u64) -> RecoveryPoint {
     let name = point.name(view);
     let snapshot = point.pins.values().find_map(|pin| view.snapshot_named(pin.volume, &name)?.1.snapshot.as_ref());
-    let mut volumes: Vec<_> = point.pins.values().filter_map(|pin| name_at(view, *pin)).collect();
+    let mut volumes: Vec<_> = point.pins.values().filter(|pin| !is_state_volume(view, pin.volume)).filter_map(|pin| name_at(view, *pin)).collect();
     volumes.sort();
     let (millis, age_seconds) =
         (snapshot.map_or(0, |it| it.created_millis), seconds_since(point.current_millis, now_millis));
@@ -109,13 +110,30 @@ pub(crate) fn flaw(view: &MetaState, group: &Group) -> Option<Fault> {
 }
 
 /// Rounds continue meanwhile, so every other fault comes first.
-fn missing_guest(view: &MetaState, name: &str, group: &Group) -> Option<Fault> {
+fn missing_member(view: &MetaState, name: &str, group: &Group) -> Option<Fault> {
+    let mut now = group.clone();
+    now.note_lost(view);
+    let deleted = now.marks.lost.values().filter(|(volume, _)| crate::records::volume_name(view, *volume).is_none());
+    let deleted = Vec::from_iter(deleted.map(|(_, name)| name.as_str()));
+    if group.settings.selection == Selection::Volumes && !deleted.is_empty() {
+        let others = group.names(view, group.selected().map(|(key, _)| key));
+        let remove = match others.is_empty() {
+            true => command!("replication delete {}", name),
+            false => command!("replication set {}", name).options("volume", &others),
+        };
+        return Some(Fault {
+            message: format!("{} is no longer replicated, because it was deleted", names(&deleted)),
+            next_step: Some(format!("restore it under its name, or run `{remove}`")),
+            is_lasting: true,
+        });
+    }
     let Unfound(why) = Unfound::get(view, name).ok()?.filter(|_| group.role == Role::Primary)?;
     let follow = command!("replication set {} --guest NAME", name);
     Some(Fault {
         message: format!("{why}, so changes of its disks and its definition are not replicated"),
         next_step: Some(format!(
-            "define the guest or start its host, and wait for the next round; if it was renamed, run `{follow}`"
+            "define the guest with `{}`, or start its host; for another guest, run `{follow}`; if it is gone, delete the group",
+            command!("replication define {}", name)
         )),
         is_lasting: true,
     })
@@ -125,10 +143,10 @@ pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64)
     let peer = Peer::get(view, &group.peer).ok().flatten();
     let flaw = flaw(view, group);
     let fault = fault(name, group, peer.as_ref()).map(|fault| fault.after(flaw.as_ref()));
-    let fault = fault.or(flaw).or_else(|| missing_guest(view, name, group));
+    let fault = fault.or(flaw).or_else(|| missing_member(view, name, group));
     let is_reached = peer.is_some_and(|peer| peer.is_reached);
     let newest = if group.role.is_replica() { group.intact_points(view).last() } else { group.confirmed() };
-    let volumes = group.names(view, group.selected().map(|(key, _)| key));
+    let volumes = group.names(view, group.selected().filter(|(_, it)| !is_state_volume(view, *it)).map(|(key, _)| key));
     let diverged = group.members.values().filter_map(|member| view.volume(member.volume)).flat_map(|volume| {
         let names = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.name.as_str());
         names.filter(|name| name.starts_with(DIVERGED)).map(move |name| format!("{}@{name}", volume.name))
@@ -152,6 +170,11 @@ pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64)
         every_seconds: group.settings.every_seconds,
         warn_seconds: group.settings.warn_after_seconds(),
         keep_days: group.keep_days,
+        keep_months: group.marks.periods.monthly,
+        keep_years: group.marks.periods.yearly,
+        all_guests: false,
+        excluded_guests: Vec::new(),
+        groups: Vec::new(),
         age_seconds: newest.map(|point| seconds_since(point.current_millis, now_millis)),
         held_bytes: None,
         points: Vec::new(),
@@ -172,6 +195,9 @@ pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64)
 /// # Errors
 /// It does not exist.
 pub fn show(view: &MetaState, name: &str, now_millis: u64) -> Result<ReplicationInfo> {
+    if let Some(plan) = AllGuests::get(view, name)? {
+        return Ok(plan.info(view, name));
+    }
     let group = Group::find(view, name)?;
     let points = group.intact_points(view).map(|it| point(view, &group, it, now_millis)).collect();
     Ok(ReplicationInfo { points, ..info(view, name, &group, now_millis).0 })
@@ -190,6 +216,11 @@ pub fn add_to(status: &mut ClusterStatus, view: &MetaState, now_millis: u64) -> 
                 next_step.unwrap_or_default(),
             ));
         }
+    }
+    for (name, plan) in AllGuests::all(view) {
+        let advice = format!("correct that, or omit the guest with `{}`", command!("replication set {} --exclude GUEST", name));
+        problems.extend(plan.fault.clone().map(|text| Problem::new(HealthCode::REPLICATION_FAILED, Severity::Warning, name, text, advice)));
+        status.replication.push(plan.info(view, name));
     }
     for (name, group) in Group::all(view) {
         let (mut info, fault) = info(view, name, &group, now_millis);

@@ -31,6 +31,7 @@ pub(crate) fn put(view: &MetaState, batch: &mut Batch, name: &str, mut new: Grou
     }
     let mut marks = Transaction::default();
     let is_primary = new.role == Role::Primary;
+    new.note_lost(&after);
     new.members.retain(|_, member| {
         let stays = member.is_selected || !is_primary && needed.iter().any(|pin| pin.volume == member.volume);
         let exists = after.volume(member.volume).is_some();
@@ -90,6 +91,7 @@ pub(crate) fn remove(view: &MetaState, batch: &mut Batch, name: &str, group: &Gr
     }
     Group::delete(view, &mut records, name);
     Marks::delete(view, &mut records, name);
+    xsan_cluster::guests::PlanId::Group(group.id).bind(view, &mut records, None);
     crate::records::Guest::delete(view, &mut records, name);
     crate::records::Unfound::delete(view, &mut records, name);
     definitions::release(view, &mut records, name, &[]);

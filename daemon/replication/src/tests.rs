@@ -1,5 +1,7 @@
 use crate::chunks::{CHUNK_BLOCKS, Chunk, Run};
 use crate::coverage::{self, Covered};
+use crate::marks::Description;
+use xsan_cluster::guests::GuestId;
 use crate::digests;
 use crate::invitation::Invitation;
 use crate::protocol::{Frame, Link, Offer, Read, Request, Summary};
@@ -95,6 +97,10 @@ fn records_keep_their_bytes() {
         alarms: [(7, Alarm { found_millis: 5, lost_segments: 6, cursor: Some(0) })].into(),
         report: Some(Report { point: Some(2), volumes: [7].into(), is_damaged: true, ..Report::default() }),
         released: Some(point(2, None)),
+        descriptions: [(2, Description { guest: Some(GuestId(9)), has_firmware: true, has_tpm: false, omissions: vec!["o".into()] })].into(),
+        lost: [(7, (VolumeId(4), "v".into()))].into(),
+        awaits_guest: true,
+        periods: raft_meta::Periods { monthly: 3, yearly: 2 },
     };
     let expected =
         ["010201070001000201020406", "010703", "010804", "010705060100", "0101020107000100", "0102060001070809"];

@@ -1,4 +1,4 @@
-//! Polls a peer for its groups and roles, and expires the history of the groups that receive no points.
+//! Polls a peer for its groups and roles, creates the groups of new guests, and expires the history of the groups that receive no points.
 
 use crate::protocol::{Request, Summary, sanitized};
 use crate::records::{Fault, GROUPS_MAX, Group, Named, Peer, Role};
@@ -23,6 +23,8 @@ impl From<ClusterError> for Fault {
 pub(crate) async fn run(site: Site, name: String) {
     let member = site.member();
     loop {
+        // The next pass tries again.
+        drop(crate::all_guests::follow(member, &name).await);
         let polled = poll(&site, &name).await;
         let (is_reached, view) = (polled.is_ok(), member.view());
         let before = Peer::get(&view, &name).ok().flatten();

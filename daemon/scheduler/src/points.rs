@@ -61,7 +61,7 @@ impl Scheduler {
         {
             self.member.newest_view().await?;
             // Another run may have written to the volume in between.
-            let stored = async { Ok(self.read_state(state?, &group.name).await?) }.await;
+            let stored = async { Ok(self.read_state(state?, Some(&group.name)).await?) }.await;
             let differs =
                 || ApiError::new(ErrorKind::Unavailable, "the guest's state changed during its snapshots", "try again");
             if let Err(error) = stored.and_then(|it| (it == State::of(&found.guest)).ok_or_else(differs)) {

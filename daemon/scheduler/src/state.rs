@@ -78,24 +78,27 @@ impl State {
 }
 
 impl Scheduler {
-    /// The state in a snapshot of a state volume.
+    /// The state in a state volume, or in one of its snapshots.
     ///
     /// # Errors
     /// It cannot be read, or is damaged.
-    pub async fn read_state(&self, volume: VolumeId, snapshot: &str) -> Result<State, ClusterError> {
-        let advice = "use another recovery point";
-        let damaged = || {
-            ApiError::new(
-                ErrorKind::Corrupt,
-                format!("the guest's state in {snapshot} is damaged, or its key is lost"),
-                advice,
-            )
+    pub async fn read_state(&self, volume: VolumeId, snapshot: Option<&str>) -> Result<State, ClusterError> {
+        let (view, text) = (self.member.view(), "the stored state of the guest is damaged, or its key is lost");
+        let damaged = || ApiError::new(ErrorKind::Corrupt, text, "use another recovery point");
+        let (key, record) = StateKey::of(&view, volume).zip(view.volume(volume)).ok_or_else(damaged)?;
+        let source: Box<dyn Fn(u64) -> _ + Send + Sync> = match snapshot {
+            Some(name) => {
+                let snapshot = self.serving.volumes().read_snapshot(volume, name).await?;
+                Box::new(move |length| snapshot.read(0, length))
+            }
+            None => {
+                let attached = self.serving.open_for_client(record.name.as_str()).await?;
+                Box::new(move |length| attached.volume.read(0, length))
+            }
         };
-        let key = StateKey::of(&self.member.view(), volume).ok_or_else(damaged)?;
-        let snapshot = self.serving.volumes().read_snapshot(volume, snapshot).await?;
         let read = async |length: usize| {
             let mut bytes = Vec::new();
-            for piece in snapshot.read(0, (length as u64).next_multiple_of(BLOCK_BYTES)).await? {
+            for piece in source((length as u64).next_multiple_of(BLOCK_BYTES)).await? {
                 match piece {
                     Piece::Data(data) => bytes.extend_from_slice(&data),
                     Piece::Hole(zeroes) => bytes.resize(bytes.len() + zeroes as usize, 0),
@@ -141,7 +144,7 @@ impl Scheduler {
             let disk = guest.volumes.first().ok_or_else(|| invalid("it has no volume"))?.id;
             let (volume, key) = self.provide_state_volume(owner, disk).await?;
             if let Some(previous) = previous
-                && self.read_state(volume, previous).await.is_ok_and(|known| known == state)
+                && self.read_state(volume, Some(previous)).await.is_ok_and(|known| known == state)
                 && self.serving.is_unchanged(&name, previous).await?
             {
                 return Ok(volume);

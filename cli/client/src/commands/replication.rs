@@ -42,10 +42,11 @@ pub enum ReplicationCommand {
     },
     /// Replicate a group of volumes. All of them have the same recovery points.
     #[command(
-        group = clap::ArgGroup::new("members").required(true).args(["volumes", "label", "guest"]),
+        group = clap::ArgGroup::new("members").required(true).args(["volumes", "label", "guest", "all_guests"]),
         after_help = "Examples:
   xsan replication create db --to west --volume db-data --volume db-wal --every 10s
-  xsan replication create web --to west --label app=web"
+  xsan replication create web --to west --label app=web
+  xsan replication create guests --to west --all-guests --exclude scratch"
     )]
     Create {
         #[command(flatten)]
@@ -66,6 +67,12 @@ pub enum ReplicationCommand {
         /// For how many days this site keeps the recovery points that it has received. Default: 7.
         #[arg(long, value_name = "DAYS", value_parser = count::<u32>)]
         keep_days: Option<u32>,
+        /// For how many months it also keeps the first point of each.
+        #[arg(long, value_name = "MONTHS", value_parser = count::<u32>)]
+        keep_months: Option<u32>,
+        /// For how many years it also keeps the first point of each.
+        #[arg(long, value_name = "YEARS", value_parser = count::<u32>)]
+        keep_years: Option<u32>,
     },
     /// List the groups, with their roles and the age of their newest recovery points.
     List,
@@ -92,6 +99,13 @@ pub enum ReplicationCommand {
   west# xsan replication promote shop
   west# xsan replication promote shop --force     # if east is lost")]
     Promote(failover::PromoteArgs),
+    /// Define the guest of a group on this host, with its UEFI variables and TPM state.
+    ///
+    /// If the host has it already, as after a failback, it must be shut off, and is updated. It is not started.
+    #[command(after_help = "Examples:
+  xsan replication define shop
+  xsan replication define shop --suffix -test     # a copy, on the clones of `xsan replication test`")]
+    Define(failover::DefineArgs),
     /// Print the definition of a group's guest, with the disks of this site.
     #[command(after_help = "Example: xsan replication definition shop > shop1.xml")]
     Definition {
@@ -172,9 +186,18 @@ pub struct GroupSettings {
     /// All volumes with these labels, including future ones.
     #[arg(long, value_name = "KEY[=VALUE],...", conflicts_with = "guest")]
     label: Option<String>,
-    /// All disks of this libvirt guest, including future ones, and its definition.
+    /// All disks of this guest, including future ones, with its definition, UEFI variables and TPM state.
     #[arg(long, value_name = "NAME")]
     guest: Option<String>,
+    /// Give every guest, including future ones, a group of its own, named GROUP-GUEST.
+    #[arg(long, conflicts_with_all = ["volumes", "label", "guest"])]
+    all_guests: bool,
+    /// Omit this guest from --all-guests. Repeat the option for each; they replace the previous list.
+    #[arg(long = "exclude", value_name = "GUEST", conflicts_with_all = ["volumes", "label", "guest"])]
+    excluded: Option<Vec<String>>,
+    /// Omit no guest from --all-guests.
+    #[arg(long, conflicts_with_all = ["volumes", "label", "guest", "excluded"])]
+    exclude_none: bool,
     /// The time between two recovery points. Default for a new group: 60s.
     #[arg(long, value_name = "DURATION", value_parser = seconds)]
     every: Option<u32>,
@@ -194,8 +217,10 @@ impl From<PeerSettings> for ChangeSite {
 }
 
 impl From<GroupSettings> for ChangeReplication {
-    fn from(GroupSettings { volumes, label, guest, every, warn_after }: GroupSettings) -> Self {
-        Self { volumes, label, guest, every_seconds: every, warn_seconds: warn_after, keep_days: None }
+    fn from(settings: GroupSettings) -> Self {
+        let GroupSettings { volumes, label, guest, all_guests, excluded, exclude_none, every, warn_after } = settings;
+        let (excluded_guests, every_seconds, warn_seconds) = (excluded.or(exclude_none.then(Vec::new)), every, warn_after);
+        Self { volumes, label, guest, all_guests, excluded_guests, every_seconds, warn_seconds, ..Self::default() }
     }
 }
 
@@ -229,6 +254,11 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
         ReplicationCommand::Create { group, to, settings } => {
             let request = CreateReplication { name: group.name, peer: to, settings: settings.into() };
             let group = client.create_group(&request).await?;
+            if group.all_guests {
+                let text = format!("each guest gets a group that is copied to {}; `xsan replication list` shows them", group.peer);
+                output::done(output, &group, &text);
+                return Ok(());
+            }
             for disk in &group.skipped_disks {
                 output::warning!("disk {disk} is not a volume of this cluster, so it is not replicated");
             }
@@ -240,8 +270,8 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
                 &format!("group {name} ({volumes}) is being copied to {peer}; `{show}` there shows the progress"),
             );
         }
-        ReplicationCommand::Set { group: GroupName { name }, settings, keep_days } => {
-            let request = ChangeReplication { keep_days, ..settings.into() };
+        ReplicationCommand::Set { group: GroupName { name }, settings, keep_days, keep_months, keep_years } => {
+            let request = ChangeReplication { keep_days, keep_months, keep_years, ..settings.into() };
             let group = client.change_group(&name, &request).await?;
             output::done(output, &group, &format!("group {name} changed"));
         }
@@ -258,11 +288,17 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
         }
         ReplicationCommand::Demote(group) => failover::demote(client, &group.name, output).await?,
         ReplicationCommand::Promote(args) => failover::promote(client, args, output).await?,
+        ReplicationCommand::Define(args) => failover::define(client, args, output).await?,
         ReplicationCommand::Definition { group, suffix, point } => {
             failover::definition(client, &group.name, suffix, point, output).await?
         }
         ReplicationCommand::Delete { group: GroupName { name }, yes } => {
-            client.show_group(&name).await?;
+            if client.show_group(&name).await?.all_guests {
+                confirm(yes, "Stop replicating new guests?")?;
+                let done = client.delete_group(&name).await?;
+                output::done(output, &done, &format!("{name} deleted; the groups that it has created continue"));
+                return Ok(());
+            }
             confirm(yes, &format!("Stop replicating group {name}? A new group would have to copy everything again."))?;
             let done = client.delete_group(&name).await?;
             output::done(output, &done, &format!("group {name} deleted at this site; its volumes stay"));

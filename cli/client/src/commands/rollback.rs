@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{BeginRollback, ClusterStatus, GuestInfo, MarkComplete, PointQuery, command};
-use xsan_backup_client::{GuestRestore, GuestRestoreOptions, StoredGuest, list_guests};
+use xsan_backup_client::{GuestRestore, GuestRestoreOptions, StoredGuest};
 
 #[derive(Debug, Args)]
 pub struct RollbackArgs {
@@ -31,7 +31,7 @@ pub struct RollbackArgs {
 
 /// Checks that this host can get the stored guest: in place of its present definition, or anew if no online host has one.
 async fn plan(status: &ClusterStatus, guest: &GuestInfo, stored: StoredGuest) -> Result<GuestRestore, Failure> {
-    let in_place = list_guests().await?.is_some_and(|names| names.contains(&guest.name));
+    let in_place = stored.is_defined_here(status).await?;
     let online = guest.node.as_ref().filter(|node| status.node(node).is_ok_and(|node| node.answers));
     if let Some(node) = online.filter(|_| !in_place) {
         return Err(refused("invalid", format!("guest {} is defined on {node}", guest.name), "run the command there"));

@@ -139,7 +139,7 @@ async fn definition(
     let volume = point.state_volume(&view).filter(|_| point.has_definition);
     let volume = volume.ok_or_else(|| missing(format!("recovery point {} has no definition", point.name)))?;
     let disks = point.disks.into_iter().filter_map(|(target, volume)| Some((target, name_of(&view, volume)?)));
-    Ok(Json(scheduler(&admin)?.read_state(volume, &point.name).await?.shown(disks.collect())))
+    Ok(Json(scheduler(&admin)?.read_state(volume, Some(&point.name)).await?.shown(disks.collect())))
 }
 
 async fn create_point(

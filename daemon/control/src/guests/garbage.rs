@@ -9,6 +9,7 @@ use xsan_cluster::mapped::snapshot_device;
 use xsan_cluster::points::{self, Point, PointKey, is_state_volume};
 use xsan_cluster::schedule::{Rule, kept_at};
 use xsan_cluster::zone::Zone;
+use xsan_types::VolumeId;
 
 /// No run takes this long to create its snapshots.
 const PENDING_MILLIS_MAX: u64 = 3_600_000;
@@ -48,7 +49,8 @@ pub fn expired<'a>(
     created().filter(|(key, _)| !kept.contains(key)).collect()
 }
 
-/// What the leader deletes: interrupted points, those that have no snapshot left, and guests that nothing names.
+/// What the leader deletes: interrupted points, those that have no snapshot left, and guests and state volumes that
+/// nothing names.
 pub fn unneeded(view: &MetaState, now_millis: u64) -> Vec<Command> {
     let (mut commands, mut needed) = (Vec::new(), PlanId::bound(view));
     let schedules: BTreeSet<u32> = view.backup_schedules.values().map(|it| it.id).collect();
@@ -66,8 +68,9 @@ pub fn unneeded(view: &MetaState, now_millis: u64) -> Vec<Command> {
         }
         needed.extend(key.subject());
     }
+    let mut owned = BTreeSet::new();
     for (id, record) in GuestRecord::all(view) {
-        let (mut batch, mut records) = (Batch::default(), Transaction::default());
+        let mut records = Transaction::default();
         let removed = record.others.keys().chain([&record.node]).filter(|node| view.node(**node).is_none());
         let record = removed.fold(record.clone(), |record, node| records::gone(record, *node, now_millis));
         let is_old = now_millis.saturating_sub(record.undefined_millis) > UNDEFINED_MILLIS_MAX;
@@ -75,12 +78,11 @@ pub fn unneeded(view: &MetaState, now_millis: u64) -> Vec<Command> {
         GuestRecord::set(view, &mut records, id, kept);
         if kept.is_none() {
             Definition::set(view, &mut records, id, None);
-            points::state_volume(view, id.0).inspect(|it| batch.push(points::discard(it.id, now_millis)));
         }
-        if !records.is_empty() {
-            batch.push(records);
-            commands.push(batch.into());
-        }
+        commands.extend((!records.is_empty()).then(|| records.into()));
+        owned.extend(points::state_volume(view, id.0).map(|volume| volume.id));
     }
+    let is_orphan = |id: &&VolumeId| is_state_volume(view, **id) && !owned.contains(*id) && view.replicated(**id).is_none();
+    commands.extend(view.volume_names.values().filter(is_orphan).map(|id| points::discard(*id, now_millis)));
     commands
 }

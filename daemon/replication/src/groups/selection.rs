@@ -1,59 +1,80 @@
 //! The volumes that a group has now (docs/design/replication.md#members).
 
+use crate::marks::Description;
 use crate::protocol::sanitized;
 use crate::records::{
     DEFINITION_BYTES_MAX, Group, Guest, Key, Member, Named, Point, Selection, Unfound, VOLUMES_MAX, volume_name,
 };
 use crate::site::Site;
 use crate::{Result, definitions, invalid};
-use raft_meta::format::DEFAULTS_SINCE;
+use raft_meta::format::GUESTS_SINCE;
 use raft_meta::{Batch, MetaState, Transaction};
 use std::collections::BTreeSet;
-use xsan_api::Labels;
+use xsan_api::command;
 use xsan_cluster::ClusterError;
-use xsan_cluster::guests::{GuestId, GuestRecord, PlanId};
+use xsan_cluster::guests::{GuestRecord, PlanId, labeled, successor};
+use xsan_cluster::points::state_volume;
 use xsan_env::Env;
 use xsan_scheduler::Found;
-use xsan_types::{ErrorKind, VolumeId};
+use xsan_types::VolumeId;
 
 /// The members of a group.
 #[derive(Clone, Debug, Default)]
 pub struct Selected {
     pub(crate) volumes: BTreeSet<VolumeId>,
-    /// The definition of their guest, and its disks.
-    guest: Option<(String, Vec<(String, VolumeId)>)>,
-    /// The disks of that guest that are no volumes of this cluster.
-    pub skipped: Vec<String>,
-    /// The present name of that guest, and its record.
-    bound: Option<(String, GuestId)>,
+    /// Their guest.
+    found: Option<Found>,
     /// Why they are only the volumes that the group had before.
     unfound: Option<Unfound>,
+    /// What a point of them would have of the guest.
+    pub(crate) description: Description,
+    /// A request has named them.
+    is_explicit: bool,
+    /// The disks of the guest that are no volumes of this cluster.
+    pub skipped: Vec<String>,
 }
 
-/// Evaluates the selection of a primary.
+/// Evaluates the selection of a primary. The state of its guest is then in its state volume.
 pub(crate) async fn select(site: &Site, name: &str, group: &Group) -> Result<Selected> {
-    let known = Selected::members(&site.member().view(), group);
+    let view = site.member().view();
+    let mut known = Selected::members(&view, group);
     match &group.settings.selection {
-        Selection::Volumes => Ok(known),
-        Selection::Label(label) => Ok(Selected::labeled(&site.member().view(), name, label)),
+        Selection::Volumes => {
+            let returned = |(volume, last_name): &(VolumeId, String)| {
+                volume_name(&view, *volume).map(|_| *volume).or_else(|| successor(&view, *volume, last_name))
+            };
+            known.volumes.extend(group.marks.lost.values().filter_map(returned).filter(|it| is_free(&view, name, *it)));
+            Ok(known)
+        }
+        Selection::Label(label) => Ok(Selected::labeled(&view, name, label)),
         Selection::Guest(guest) => {
-            match Selected::of_guest(site, guest, |view| PlanId::Group(group.id).guest(view, guest)).await {
-                // It was renamed, it is not defined at this site yet, or its host is down.
-                Err(error) if error.kind() == ErrorKind::NotFound => {
-                    Ok(Selected { unfound: Some(Unfound(sanitized(&error.to_string()))), ..known })
+            let resolve = |view: &MetaState| PlanId::Group(group.id).guest(view, guest);
+            let why = match Box::pin(site.scheduler.observe(guest, resolve)).await {
+                // Its definition and its files here are from before the other site took over.
+                Ok(found) if group.marks.awaits_guest && !found.guest.is_active => {
+                    format!("guest {guest} has not run here since the failover; `{}` updates it", command!("replication define {}", name))
                 }
-                Err(error) if error.kind() == ErrorKind::Unavailable => {
-                    Ok(Selected { unfound: Unfound::get(&site.member().view(), name)?, ..known })
-                }
-                found => found,
-            }
+                Ok(found) => return Selected::of_guest(&site.member().view(), name, found)?.with_state(site, group).await,
+                Err(error) => error.message,
+            };
+            known.description.omissions.push(sanitized(&why));
+            Ok(Selected { unfound: Some(Unfound(sanitized(&why))), ..known })
         }
     }
+}
+
+/// Whether a volume may join the group `name`.
+pub(crate) fn is_free(view: &MetaState, name: &str, volume: VolumeId) -> bool {
+    view.replicated(volume).map_or(view.incomplete(volume).is_none(), |it| it.group == name)
 }
 
 impl Selected {
     fn of(volumes: impl IntoIterator<Item = VolumeId>) -> Self {
         Self { volumes: volumes.into_iter().collect(), ..Self::default() }
+    }
+
+    pub(super) fn explicit(self) -> Self {
+        Self { is_explicit: true, ..self }
     }
 
     pub(crate) fn members(view: &MetaState, group: &Group) -> Self {
@@ -67,45 +88,83 @@ impl Selected {
     }
 
     pub(super) fn labeled(view: &MetaState, group: &str, label: &str) -> Self {
-        let matching =
-            view.volume_names.values().copied().filter(|it| Labels::from(view.labels(*it, None)).matches(label));
-        Self::of(
-            matching
-                .filter(|it| view.incomplete(*it).is_none() && view.replicated(*it).is_none_or(|it| it.group == group)),
-        )
+        Self::of(labeled(view, label).filter(|volume| is_free(view, group, *volume)))
     }
 
-    pub(super) async fn of_guest(
-        site: &Site,
-        name: &str,
-        resolve: impl Fn(&MetaState) -> Option<(GuestId, GuestRecord)> + Sync,
-    ) -> Result<Self> {
-        let Found { id, guest, .. } = Box::pin(site.scheduler.observe(name, resolve)).await?;
+    pub(super) async fn of_named_guest(site: &Site, group: &str, name: &str) -> Result<Self> {
+        let (id, _) = site.scheduler.guest_with_volumes(name).await?;
+        let found = Box::pin(site.scheduler.observe(name, |view| Some((id, GuestRecord::of(view, id)?)))).await?;
+        let view = site.member().view();
+        let mut selected = Self::of_guest(&view, group, found)?;
+        // It stays a member until the next round decides.
+        selected.volumes.extend(Group::get(&view, group)?.and_then(|group| Some(state_volume(&view, group.id)?.id)));
+        Ok(selected)
+    }
+
+    /// A volume that several guests use stays in the first group that has it.
+    fn of_guest(view: &MetaState, group: &str, found: Found) -> Result<Self> {
+        let guest = &found.guest;
         if guest.definition.len() > DEFINITION_BYTES_MAX {
-            return invalid(
-                format!("the definition of guest {name} exceeds {DEFINITION_BYTES_MAX} bytes"),
-                "replicate its volumes instead",
-            );
+            let text = format!("the definition of guest {} exceeds {DEFINITION_BYTES_MAX} bytes", guest.name);
+            return invalid(text, "replicate its volumes instead");
         }
-        let disks: Vec<_> = guest.volumes.into_iter().map(|disk| (disk.target, disk.id)).collect();
-        let volumes = disks.iter().map(|(_, volume)| *volume).collect();
-        Ok(Self {
-            volumes,
-            guest: Some((guest.definition, disks)),
-            skipped: guest.skipped,
-            unfound: None,
-            bound: Some((guest.name, id)),
-        })
+        let (free, taken): (Vec<_>, Vec<_>) = guest.volumes.iter().partition(|disk| is_free(view, group, disk.id));
+        let owner = |volume| view.replicated(volume).map_or("is incomplete".to_owned(), |it| format!("is in replication group {}", it.group));
+        let omissions = taken.iter().map(|disk| format!("volume {} {}", disk.name, owner(disk.id))).collect();
+        let description = Description { guest: Some(found.id), omissions, ..Description::default() };
+        let (volumes, skipped) = (free.iter().map(|disk| disk.id).collect(), guest.skipped.clone());
+        Ok(Self { volumes, description, skipped, found: Some(found), ..Self::default() })
+    }
+
+    /// Adds the state volume if the guest has files. Without them, the group continues with what that volume has.
+    async fn with_state(mut self, site: &Site, group: &Group) -> Result<Self> {
+        let (view, Some(Found { guest, .. })) = (site.member().view(), &self.found) else { return Ok(self) };
+        let has_files = guest.has_firmware() || guest.has_tpm && !guest.is_proxmox || !guest.files.is_empty();
+        if !has_files || self.volumes.is_empty() {
+            return Ok(self);
+        }
+        let previous = group.points.last().map(|point| point.name(&view));
+        let kept = match guest.file_fault() {
+            _ if group.marks.report.is_none() => Err("both sites need release 0.4.0 for the guest's files".to_owned()),
+            _ if self.volumes.len() >= VOLUMES_MAX => Err("the group has too many volumes for the guest's files".to_owned()),
+            Some(fault) => Err(fault.message),
+            None => site.scheduler.keep_state(group.id, guest, previous.as_deref()).await.map_err(|error| error.message),
+        };
+        let is_member = |volume: &VolumeId| group.selected().any(|(_, member)| member == *volume);
+        match kept {
+            Ok(volume) => {
+                (self.description.has_firmware, self.description.has_tpm) = (guest.has_firmware(), guest.has_tpm);
+                self.volumes.insert(volume);
+            }
+            Err(why) => {
+                self.description.omissions.push(sanitized(&why));
+                self.volumes.extend(state_volume(&view, group.id).map(|volume| volume.id).filter(is_member));
+            }
+        }
+        Ok(self)
+    }
+
+    /// Checks, after the volumes were pinned, that the guest is still the same.
+    pub(crate) async fn confirm(&mut self, site: &Site) {
+        let Some(found) = &self.found else { return };
+        if let Err(error) = site.scheduler.confirm(found, Default::default(), false).await {
+            self.description = Description { omissions: vec![sanitized(&error.message)], ..Description::default() };
+        }
+    }
+
+    /// The definition of the guest, and those of its disks that are members.
+    fn guest(&self) -> Option<(&str, Vec<(String, VolumeId)>)> {
+        let guest = &self.found.as_ref()?.guest;
+        let disks = guest.volumes.iter().filter(|disk| self.volumes.contains(&disk.id));
+        Some((&guest.definition, disks.map(|disk| (disk.target.clone(), disk.id)).collect()))
     }
 
     /// Whether a point has the definition that the next one would get.
     pub(crate) fn has_definition_of(&self, view: &MetaState, name: &str, point: &Point) -> Result<bool> {
-        let guest = definitions::of_point(view, name, point.id)?;
-        if self.guest.is_none() {
-            return Ok(guest == Guest::get(view, name)?);
-        }
-        let disk = |(target, key)| Some((target, point.pins.get(&key)?.volume));
-        Ok(self.guest == guest.map(|it| (it.definition, it.disks.into_iter().filter_map(disk).collect())))
+        let stored = definitions::of_point(view, name, point.id)?;
+        let Some(present) = self.guest() else { return Ok(stored == Guest::get(view, name)?) };
+        let disk = |(target, key): &(String, Key)| Some((target.clone(), point.pins.get(key)?.volume));
+        Ok(stored.is_some_and(|it| present == (&it.definition, it.disks.iter().filter_map(disk).collect())))
     }
 
     /// Makes them the members of the group `name`.
@@ -118,47 +177,45 @@ impl Selected {
         batch: &mut Batch,
     ) -> Result<()> {
         if self.volumes.len() > VOLUMES_MAX {
-            return invalid(
-                format!("a group can have {VOLUMES_MAX} volumes, but {name} has {}", self.volumes.len()),
-                "split it",
-            );
+            let text = format!("a group can have {VOLUMES_MAX} volumes, but {name} has {}", self.volumes.len());
+            return invalid(text, "split it");
         }
+        group.note_lost(view);
         group.members.values_mut().for_each(|member| member.is_selected = self.volumes.contains(&member.volume));
         for &volume in &self.volumes {
             let volume_name = volume_name(view, volume).ok_or_else(crate::overtaken)?;
             if let Some(other) = view.replicated(volume).filter(|other| other.group != name) {
-                return invalid(
-                    format!("volume {volume_name} is in replication group {}", other.group),
-                    "a volume can be in only one",
-                );
+                let text = format!("volume {volume_name} is in replication group {}", other.group);
+                return invalid(text, "a volume can be in only one");
             }
             if view.incomplete(volume).is_some() {
-                return invalid(
-                    format!("volume {volume_name} is incomplete"),
-                    "wait until its import or restore has finished",
-                );
+                let advice = "wait until its import, restore or rollback has finished";
+                return invalid(format!("volume {volume_name} is incomplete"), advice);
             }
+            // A volume that returns or succeeds another keeps that key, so the replica has a base or something to compare.
+            let is_former = |_: &Key, (other, last_name): &mut (VolumeId, String)| *other == volume || last_name == volume_name;
+            let lost = group.marks.lost.extract_if(.., is_former).map(|(key, _)| key).last();
             while group.members.values().all(|member| member.volume != volume) {
-                // A volume that returns keeps its key, and with it its base.
-                let mut pins = group.points.iter().flat_map(|point| &point.pins);
-                let former = pins.find(|(key, pin)| pin.volume == volume && !group.members.contains_key(key));
-                let key = former.map_or_else(|| env.random() as Key, |(key, _)| *key);
+                let pins = group.points.iter().flat_map(|point| &point.pins);
+                let mut former = pins.filter(|(_, pin)| pin.volume == volume).map(|(key, _)| *key).chain(lost);
+                let key = former.find(|key| !group.members.contains_key(key)).unwrap_or_else(|| env.random() as Key);
                 group.members.entry(key).or_insert(Member { volume, is_selected: true, is_torn: false });
             }
         }
-        let mut records = Transaction::default();
-        if let Some((definition, disks)) = &self.guest {
-            let key_of = |volume| group.selected().find(|(_, other)| *other == volume).map(|(key, _)| key);
-            let disks = disks.iter().filter_map(|(target, volume)| Some((target.clone(), key_of(*volume)?))).collect();
-            let guest = Guest { definition: definition.clone(), disks };
-            definitions::replace(view, &mut records, (name, group), Some(&guest), None)?;
+        if self.is_explicit {
+            group.marks.lost.clear();
         }
-        if let Some((guest, id)) = &self.bound {
-            group.settings.selection = Selection::Guest(guest.clone());
-            PlanId::Group(group.id).bind(view, &mut records, Some((guest, *id)));
+        let mut records = Transaction::default();
+        if let Some(((definition, disks), found)) = self.guest().zip(self.found.as_ref()) {
+            let key_of = |volume| group.selected().find(|(_, other)| *other == volume).map(|(key, _)| key);
+            let disks = disks.into_iter().filter_map(|(target, volume)| Some((target, key_of(volume)?))).collect();
+            let guest = Guest { definition: definition.to_owned(), disks };
+            definitions::replace(view, &mut records, (name, group), Some(&guest), None)?;
+            (group.settings.selection, group.marks.awaits_guest) = (Selection::Guest(found.guest.name.clone()), false);
+            PlanId::Group(group.id).bind(view, &mut records, Some((&found.guest.name, found.id)));
         }
         match &self.unfound {
-            _ if view.version() < DEFAULTS_SINCE || Unfound::get(view, name)? == self.unfound => {}
+            _ if view.version() < GUESTS_SINCE || Unfound::get(view, name)? == self.unfound => {}
             Some(unfound) => unfound.put(view, &mut records, name),
             None => Unfound::delete(view, &mut records, name),
         }

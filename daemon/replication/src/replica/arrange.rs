@@ -7,15 +7,16 @@ use crate::records::{
 };
 use crate::{Result, definitions, invalid, refused};
 use lsm_block::volume::SIZE_MAX;
-use raft_meta::options::{ENCRYPT, SHARED, Target};
+use raft_meta::options::{ENCRYPT, SPACE_RESERVATION, Target};
 use raft_meta::replicated::Replicated;
 use raft_meta::{
-    AckPolicy, Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Term, Transaction,
+    Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Transaction,
 };
 use std::collections::BTreeSet;
 use xsan_access::copies::{Audience, note_primary};
 use xsan_access::defaults::{self, Content};
-use xsan_api::command;
+use xsan_api::{VolumeTraits, command};
+use xsan_cluster::points::{StateKey, state_volume_name};
 use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId};
 
 /// Whether a peer's offer is within all limits. `has` are the points that it was told of.
@@ -25,7 +26,7 @@ pub(crate) fn is_valid(offer: &Offer, has: &[PointId]) -> bool {
         has_size && name.parse::<Name>().is_ok() && xsan_cluster::labels::check(labels).is_ok()
     };
     let is_valid_guest = |Guest { definition, disks }: &Guest| {
-        let has_targets = disks.iter().all(|(target, _)| target.parse::<Name>().is_ok());
+        let has_targets = disks.iter().all(|(target, _)| target.replace(['[', ']'], "").parse::<Name>().is_ok());
         definition.len() <= DEFINITION_BYTES_MAX && disks.len() <= VOLUMES_MAX && has_targets
     };
     let (keys, names): (BTreeSet<_>, BTreeSet<_>) = offer.volumes.iter().map(|it| (it.key, &it.name)).unzip();
@@ -55,17 +56,19 @@ fn restriction(view: &MetaState, offered: &OfferedVolume, replica: VolumeId) -> 
     Some(Audience::of_other_site(view, offered.grants.as_deref())).filter(|it| it.is_exceeded_by_default(view, replica))
 }
 
-/// The settings on which guests rely. The ack mode is only raised, and a policy of this site decides it if it has one.
+/// Gives a replica the settings of its primary. Its reserved space, and a policy that it has, are decided by this site.
 fn follow_settings(view: &MetaState, batch: &mut Batch, offered: &OfferedVolume, volume: VolumeId) {
-    if let Some(is_shared) = offered.is_shared.filter(|it| *it != view.is_shared(volume)) {
-        let commands = view.option_commands(Target::Volume(volume), [(SHARED, Some(is_shared.into()))].into());
-        commands.into_iter().for_each(|command| batch.push(command));
-    }
-    let (ack, is_free) =
-        (AckPolicy::Persisted, view.policy_of(volume).is_none_or(|(_, terms)| !terms.contains_key(&Term::Ack)));
-    if offered.is_persisted && is_free && view.volume(volume).is_some_and(|it| it.ack != ack) {
-        batch.push(Command::SetVolumePolicy { volume, ack });
-    }
+    let (Some(mut wanted), own) = (offered.traits.clone(), VolumeTraits::of(view, volume)) else { return };
+    let reservation = SPACE_RESERVATION.definition().name;
+    wanted.options.remove(reservation);
+    wanted.options.extend(own.options.get(reservation).map(|value| (reservation.to_owned(), *value)));
+    let wanted = VolumeTraits { policy: own.policy.or(wanted.policy), notes: own.notes, suspect: None, ..wanted };
+    wanted.commands(view, volume).0.into_iter().for_each(|command| batch.push(command));
+}
+
+/// The key of a group's state volume. A peer cannot hide any other volume.
+fn state_key(group: u64, offered: &OfferedVolume) -> Option<StateKey> {
+    offered.state_key.filter(|_| offered.name == state_volume_name(group))
 }
 
 /// Frees the name of a member.
@@ -146,6 +149,7 @@ impl Runner {
         defaults::apply(view, &mut records, &offered.name, &[Target::Pool(pool)], &content, &[])?;
         let mark = Replicated { group: self.name.clone(), is_replica: true, roots: BTreeSet::new() };
         records.put(view, Some(NEW_VOLUME), "", &mark);
+        state_key(group.id, offered).inspect(|key| key.put(view, &mut records, NEW_VOLUME));
         batch.push(records);
         group.members.insert(offered.key, Member { volume: view.next_volume_id(), is_selected: true, is_torn: true });
         Ok(())
@@ -160,6 +164,8 @@ impl Runner {
             if let Some(offered) = offered {
                 note_primary(view, &mut records, member.volume, offered.grants.as_deref().unwrap_or_default());
                 follow_settings(view, batch, offered, member.volume);
+                let key = state_key(group.id, offered).filter(|key| StateKey::of(view, member.volume) != Some(*key));
+                key.inspect(|key| key.put(view, &mut records, member.volume));
             }
             let labels = offered
                 .map(|it| Labels { description: it.labels.description.clone(), labels: it.labels.labels.clone() });

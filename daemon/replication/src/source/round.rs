@@ -8,11 +8,12 @@ use crate::store::{name_pins, update};
 use crate::{Result, definitions, invalid, overtaken, refused};
 use futures::future::try_join_all;
 use raft_meta::format::GUESTS_SINCE;
-use raft_meta::{AckPolicy, MetaState, PinId};
+use raft_meta::{MetaState, PinId};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::{ApiError, command};
+use xsan_api::{ApiError, VolumeTraits, command};
 use xsan_cluster::ClusterError;
+use xsan_cluster::points::StateKey;
 use xsan_serving::snapshots::until_named;
 use xsan_types::{ErrorKind, VolumeId};
 
@@ -118,12 +119,16 @@ async fn record_fault(site: &Site, name: &str, before: &Group, fault: Fault) {
 /// Makes the newest point equal to the volumes: by cutting a new one, or by finding that it still is.
 async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> Result<Group> {
     let (member, serving) = (site.member(), &site.serving);
-    let selected = selection(site, name, before).await?;
+    let mut selected = selection(site, name, before).await?;
     let view = member.view();
     let names: Vec<String> =
         selected.volumes.iter().filter_map(|id| Some(volume_name(&view, *id)?.to_owned())).collect();
     if names.is_empty() {
         return invalid("the group has no volumes", &format!("see `{}`", command!("replication show {}", name)));
+    }
+    // A rollback leaves the volumes of a guest between two instants for a while.
+    if let Some(name) = names.iter().find(|name| view.volume_named(name).is_some_and(|it| view.incomplete(it.id).is_some())) {
+        return Err(refused(ErrorKind::Unavailable, format!("volume {name} is incomplete"), "see `xsan health`"));
     }
     let pins: Option<Vec<PinId>> = match before.point(before.common) {
         Some(common)
@@ -144,6 +149,9 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
         }
         _ => Some(serving.pin_group(&names).await?),
     };
+    if pins.is_some() {
+        selected.confirm(site).await;
+    }
     let id = member.env.random();
     let advanced = update(member, name, |view, group, batch| {
         // A point is the last one only if the site was demoted before it was cut.
@@ -167,6 +175,10 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
         };
         let newest = newest.ok_or_else(overtaken)?;
         newest.current_millis = began_millis;
+        // A point that still equals the volumes keeps what an earlier round has confirmed.
+        if pins.is_some() || selected.description.guest.is_some() {
+            group.marks.descriptions.insert(newest.id, selected.description.clone());
+        }
         if let Role::Demoted { last } = &mut group.role {
             *last = Some(newest.id);
         }
@@ -208,8 +220,8 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
             }),
             is_suspect: group.marks.flaw(point.id, key).is_suspect,
             is_encrypted: view.encrypts(pin.volume),
-            is_shared: Some(view.is_shared(pin.volume)),
-            is_persisted: view.volume(pin.volume)?.ack == AckPolicy::Persisted,
+            traits: Some(VolumeTraits { notes: Default::default(), suspect: None, ..VolumeTraits::of(view, pin.volume) }),
+            state_key: StateKey::of(view, pin.volume),
             is_restricted: grants.is_some(),
             grants,
             labels: view.labels(pin.volume, None).into(),

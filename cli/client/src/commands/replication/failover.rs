@@ -7,8 +7,8 @@ use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{PointQuery, PromoteReplication, ReplicationInfo, ReplicationRole, TestReplication, command};
-use xsan_backup_client::adapt_definition;
+use xsan_api::{ChangeReplication, PointQuery, PromoteReplication, ReplicationInfo, ReplicationRole, TestReplication, command};
+use xsan_backup_client::{GuestRestore, GuestRestoreOptions, StoredGuest, adapt_definition};
 use xsan_env::os::OsRuntime;
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
@@ -30,6 +30,44 @@ pub struct PromoteArgs {
     yes: bool,
 }
 
+#[derive(Debug, Args)]
+pub struct DefineArgs {
+    #[command(flatten)]
+    group: GroupName,
+    /// Define a copy that uses the clones of `xsan replication test`, which have this suffix.
+    #[arg(long, allow_hyphen_values = true)]
+    suffix: Option<String>,
+    /// The recovery point of those clones. Default: the newest.
+    #[arg(long, requires = "suffix")]
+    point: Option<String>,
+    /// The name of that copy, or its number in Proxmox VE. Default: the guest's name with the suffix.
+    #[arg(long = "name", requires = "suffix")]
+    copy: Option<String>,
+}
+
+pub(super) async fn define(client: &Client, args: DefineArgs, output: Output) -> Result<(), Failure> {
+    let DefineArgs { group: GroupName { name }, suffix, point, copy } = args;
+    if suffix.is_none() && client.show_group(&name).await?.role != ReplicationRole::Primary {
+        let advice = format!("run `{}` first, or `{}`", command!("replication promote {}", name), command!("replication test {}", name));
+        return Err(refused("invalid", format!("this site is not the primary of group {name}"), &advice));
+    }
+    let mut stored = StoredGuest::from(client.replicated_guest(&name).query(&PointQuery { point }).await?);
+    stored.disks.iter_mut().for_each(|(_, volume)| volume.extend(suffix.clone()));
+    let (status, copy) = (client.status().await?, suffix.map(|suffix| copy.unwrap_or(format!("{}{suffix}", stored.name))));
+    let in_place = copy.is_none() && stored.is_defined_here(&status).await?;
+    let options = GuestRestoreOptions { name: copy, volumes_exist: true, in_place, ..GuestRestoreOptions::default() };
+    let mut restore = GuestRestore::plan(&status, &stored, &options).await?;
+    restore.define(client, &restore.definition(client).await?).await?;
+    restore.warnings.iter().for_each(|warning| output::warning!("{warning}"));
+    if !restore.is_copy {
+        // From now on, the group takes the definition and the files from this site.
+        client.change_group(&name, &ChangeReplication { guest: Some(restore.name.clone()), ..Default::default() }).await?;
+    }
+    let text = format!("guest {} is defined; to start it: {}", restore.name, restore.start_command());
+    output::done(output, &serde_json::json!({ "name": restore.name, "volumes": restore.volumes }), &text);
+    Ok(())
+}
+
 pub(super) async fn test(
     client: &Client,
     name: &str,
@@ -44,8 +82,8 @@ pub(super) async fn test(
         format!("created {clones} as of {time}; after the test, run `{}` for each", command!("volume delete NAME"));
     text.extend(tested.point.flaws_in_text().map(|flaws| format!("\nthe recovery point is flawed ({flaws})")));
     if client.replicated_guest(name).query(&PointQuery { point: Some(tested.point.name.clone()) }).await.is_ok() {
-        let definition = command!("replication definition {} --point {} --suffix {}", name, tested.point.name, suffix);
-        text += &format!("\n`{definition}` prints their guest");
+        let definition = command!("replication define {} --point {} --suffix {}", name, tested.point.name, suffix);
+        text += &format!("\n`{definition}` defines their guest");
     }
     output::done(output, &tested, &text);
     Ok(())
@@ -118,7 +156,7 @@ pub(super) async fn promote(client: &Client, args: PromoteArgs, output: Output) 
         return Err(refused("invalid", message, &format!("see `{}`", command!("replication show {}", name))));
     }
     let guest =
-        group.guest.as_ref().map(|_| format!("; `{}` prints its guest", command!("replication definition {}", name)));
+        group.guest.as_ref().map(|_| format!("; `{}` defines its guest", command!("replication define {}", name)));
     let volumes = group.volumes.join(", ");
     output::done(
         output,
@@ -140,6 +178,9 @@ pub(super) async fn definition(
     let disks: Vec<_> = guest.disks.iter().map(|(target, volume)| (target.as_str(), volume.clone())).collect();
     let observer = crate::commands::backup::observer();
     guest.definition = adapt_definition(client, &guest.definition, &disks, &observer).await?;
+    if !std::mem::take(&mut guest.files).is_empty() {
+        output::warning!("a definition lacks the UEFI variables and the TPM state; `{}` restores them", command!("replication define {}", name));
+    }
     output::show(output, &guest, || output::write(guest.definition.as_bytes()));
     Ok(())
 }
