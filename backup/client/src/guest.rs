@@ -151,7 +151,7 @@ impl Guest {
     }
 
     /// Why a disk is missing from its backup, if the volume was renamed or deleted.
-    pub fn naming_fault(&self, _: &[VolumeId]) -> Option<ApiError> {
+    pub fn naming_fault(&self) -> Option<ApiError> {
         let (fault, advice) = self.explain(self.misnamed.iter().find(|disk| disk.is_missing)?);
         Some(ApiError::new(Invalid, fault, &advice))
     }

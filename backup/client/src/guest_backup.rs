@@ -93,7 +93,7 @@ pub async fn back_up_guest(
     let backups = run.finish(&snapshot, options.whole).await?;
     let stored = guest.store(&run.store, run.cluster, &backups, consistency).await?;
     // The rest is worth keeping, but the caller must not take it for the entire guest.
-    if let Some(mut fault) = guest.naming_fault(&[]).or_else(|| guest.file_fault()) {
+    if let Some(mut fault) = guest.naming_fault().or_else(|| guest.file_fault()) {
         fault.message = format!("backup {} was stored, but {}", short_id(stored.id), fault.message);
         return Err(fault.into());
     }

@@ -82,11 +82,19 @@ impl Restore {
                 && status.volumes.iter().any(|it| it.id == backup.volume.0);
             // A process that cannot replicate has no groups.
             let groups = if has_original { client.list_groups().await.unwrap_or_default() } else { Vec::new() };
-            for (group, selector) in groups.iter().filter_map(|group| Some((&group.name, group.label.as_ref()?))) {
+            let mut plans = Vec::from_iter(
+                groups.into_iter().filter_map(|it| Some((format!("replication group {}", it.name), it.label?))),
+            );
+            if has_original {
+                let schedules = [client.list_backup_schedules().await, client.list_snapshot_schedules().await];
+                let schedules = schedules.into_iter().flatten().flatten();
+                plans.extend(schedules.filter_map(|it| Some((format!("schedule {}", it.name), it.volume_label?))));
+            }
+            for (plan, selector) in &plans {
                 if traits.notes.matches(selector) {
                     let keys = Vec::from_iter(selector.split(',').filter_map(|term| term.split('=').next()));
                     traits.notes.labels.retain(|key, _| !keys.contains(&key.as_str()));
-                    dropped.push(format!("label {selector}: it would add the copy to replication group {group}"));
+                    dropped.push(format!("label {selector}: it would add the copy to {plan}"));
                 }
             }
         }

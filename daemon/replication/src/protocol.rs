@@ -124,6 +124,8 @@ pub(crate) struct OfferedVolume {
     pub name: String,
     pub size: u64,
     pub has_base: bool,
+    #[serde(default)]
+    pub is_suspect: bool,
     pub is_encrypted: bool,
     /// Its settings. Release 0.3.0 does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,18 +1,17 @@
 use crate::chunks::{CHUNK_BLOCKS, Chunk, Run};
 use crate::coverage::{self, Covered};
-use crate::marks::Description;
-use xsan_cluster::guests::GuestId;
 use crate::digests;
 use crate::invitation::Invitation;
 use crate::protocol::{Frame, Link, Offer, Read, Request, Summary};
 use crate::records::{
-    Alarm, Fault, Flaw, Group, Guest, Invited, Marks, Member, Peer, Point, Promotion, Report, Role, Seen, Selection,
+    Alarm, Description, Fault, Flaw, Group, Guest, Invited, Marks, Member, Peer, Point, Promotion, Report, Role, Seen, Selection,
     Settings, Transfer,
 };
 use crate::space::{PoolSpace, holds, largest_hold, may_fit};
 use raft_meta::PinId;
 use raft_meta::replicated::Replicated;
 use std::time::Duration;
+use xsan_cluster::guests::GuestId;
 use xsan_env::Stream;
 use xsan_types::{ErrorKind, NodeId, PoolId, Random, VolumeId};
 
@@ -104,7 +103,8 @@ fn records_keep_their_bytes() {
     };
     let expected =
         ["010201070001000201020406", "010703", "010804", "010705060100", "0101020107000100", "0102060001070809"];
-    assert_eq!(hex(&marks), expected.concat());
+    let of_guests = ["01020109010001016f", "0107040176", "01", "0302"];
+    assert_eq!(hex(&marks), expected.concat() + &of_guests.concat());
     assert_eq!(hex(&Group { marks, ..group.clone() }), hex(&group), "release 0.3.0 reads this record");
     assert_eq!(hex(&raft_meta::Table::Replication), "21");
 }

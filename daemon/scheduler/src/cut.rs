@@ -137,7 +137,7 @@ impl Scheduler {
         };
         match self.confirm(found, consistency, is_required).await {
             Ok((guest, consistency)) => {
-                let fault = not_frozen.or_else(|| guest.naming_fault(&group.volumes)).or_else(|| guest.file_fault());
+                let fault = not_frozen.or_else(|| guest.naming_fault()).or_else(|| guest.file_fault());
                 Ok(Cut { guest: Some(guest), consistency, fault })
             }
             Err(error) if is_required => Err(error),

@@ -154,7 +154,7 @@ impl Run<'_> {
         series.omissions = omissions.take(OMISSIONS_MAX).map(|text| message(text)).collect();
         if selected.volumes.is_empty() {
             // Volumes that were only renamed stay recorded, so they keep their snapshots as the next base.
-            let renamed = selected.found.as_ref().and_then(|found| found.guest.naming_fault(&[]));
+            let renamed = selected.found.as_ref().and_then(|found| found.guest.naming_fault());
             let unread =
                 selected.fault.filter(|_| !self.has_all_guests || record.is_some_and(|it| !it.parts.disks.is_empty()));
             let empty = (!self.has_all_guests).then(|| {

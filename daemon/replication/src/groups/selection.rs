@@ -1,6 +1,6 @@
 //! The volumes that a group has now (docs/design/replication.md#members).
 
-use crate::marks::Description;
+use crate::records::Description;
 use crate::protocol::sanitized;
 use crate::records::{
     DEFINITION_BYTES_MAX, Group, Guest, Key, Member, Named, Point, Selection, Unfound, VOLUMES_MAX, volume_name,

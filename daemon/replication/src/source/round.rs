@@ -227,13 +227,18 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
             labels: view.labels(pin.volume, None).into(),
         })
     };
+    let mut guest = definitions::of_point(view, name, point.id)?;
+    // Release 0.3.0, which sends no report, refuses the target of a backing volume.
+    if let Some(guest) = guest.as_mut().filter(|_| group.marks.report.is_none()) {
+        guest.disks.retain(|(target, _)| !target.contains('['));
+    }
     Ok(Offer {
         point: point.id,
         base: group.common,
         age_millis: began_millis.saturating_sub(point.current_millis),
         is_last: group.role == Role::Demoted { last: Some(point.id) },
         volumes: point.pins.iter().map(volume).collect::<Option<_>>().ok_or_else(overtaken)?,
-        guest: definitions::of_point(view, name, point.id)?,
+        guest,
         can_compare: group.marks.report.is_some() && view.version() >= GUESTS_SINCE,
     })
 }

@@ -1,7 +1,7 @@
 //! Prints groups and peers.
 
 use crate::output::{Column, line, number, or_dash, rows, text};
-use xsan_api::text::{exact_duration, in_words, time_of};
+use xsan_api::text::{counted, exact_duration, in_words, time_of};
 use xsan_api::{RecoveryPoint, ReplicationInfo, SiteInfo};
 use xsan_types::format_bytes;
 
@@ -32,17 +32,24 @@ const POINTS: &[Column<RecoveryPoint>] = &[
 
 pub(super) fn group(group: &ReplicationInfo) {
     let [every, warn_after] = [group.every_seconds, group.warn_seconds].map(|time| exact_duration(time.into()));
+    let listed = |names: &[String]| Some(names.join(", ")).filter(|names| !names.is_empty());
+    let kept = [(group.keep_days, "day"), (group.keep_months, "month"), (group.keep_years, "year")];
+    let kept = kept.into_iter().filter(|(count, _)| *count > 0).map(|(count, unit)| counted(count as usize, unit));
+    let retention = format!("{} as a replica", Vec::from_iter(kept).join(", "));
     let lines = [
         ("role", Some(group.role_in_text())),
         ("peer", Some(group.peer_in_text())),
-        ("volumes", Some(group.volumes.join(", "))),
+        ("volumes", listed(&group.volumes)),
+        ("groups", listed(&group.groups)),
+        ("excluded", listed(&group.excluded_guests)),
         ("label", group.label.clone()),
         ("guest", group.guest.clone()),
         ("interval", Some(every)),
         ("age", Some(format!("{} (warns after {warn_after})", group.age_in_text()))),
         ("state", Some(group.state_in_text())),
         ("next step", group.next_step.clone()),
-        ("diverged", Some(group.diverged.join(", ")).filter(|names| !names.is_empty())),
+        ("diverged", listed(&group.diverged)),
+        ("retention", Some(retention).filter(|_| !group.all_guests)),
     ];
     for (label, value) in lines {
         value.inspect(|value| line!("{label:<11}{value}"));
