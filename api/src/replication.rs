@@ -299,7 +299,9 @@ impl ReplicationInfo {
             _ if self.role == ReplicationRole::Primary && self.peer_role == Some(self.role) => {
                 "two primaries".to_owned()
             }
-            (None, ..) if self.all_guests => format!("all guests, in {}", crate::text::counted(self.groups.len(), "group")),
+            (None, ..) if self.all_guests => {
+                format!("all guests, in {}", crate::text::counted(self.groups.len(), "group"))
+            }
             (Some(error), Some(progress), _) => format!("{error} (copied {progress})"),
             (Some(error), ..) => error.clone(),
             (_, Some(progress), _) => format!("copying, {progress}"),

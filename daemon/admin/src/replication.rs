@@ -14,8 +14,8 @@ use std::time::Duration;
 use xsan_access::defaults::Content;
 use xsan_api::op;
 use xsan_api::{
-    AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, Labels, PointQuery,
-    PromoteReplication, GuestDefinition, ReplicationInfo, SiteInfo, SiteInvitation, TestReplication, TestedReplication,
+    AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, Done, GuestDefinition, InviteSite, Labels,
+    PointQuery, PromoteReplication, ReplicationInfo, SiteInfo, SiteInvitation, TestReplication, TestedReplication,
 };
 use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;

@@ -242,7 +242,8 @@ async fn restore(
         Creation { name, object: NewObject::Volume { pool, size, ack: None, policy, mark, address: None }, options };
     let content = provision::restored(&view, &caller, source.map(|it| it.id), backup.was_restricted);
     let original = backup.volume_id.map(xsan_types::VolumeId);
-    let new = NewVolume { backup: Some(backup.id.clone()), original, ..NewVolume::new(creation, content, request.labels) };
+    let new =
+        NewVolume { backup: Some(backup.id.clone()), original, ..NewVolume::new(creation, content, request.labels) };
     new.plan(&view)?;
     options::check_supported(cluster, &new.creation.options).await?;
     cluster.serving().inspect(|serving| serving.expect_writer(token, None));

@@ -80,7 +80,8 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     }
     let copy_of = request.copy_of.as_ref();
     let original = copy_of.filter(|it| it.cluster == view.cluster.to_string()).map(|it| VolumeId(it.volume_id));
-    let content = copy_of.map_or(Content::Empty, |it| provision::restored(&view, &caller, original, Some(it.was_restricted)));
+    let content =
+        copy_of.map_or(Content::Empty, |it| provision::restored(&view, &caller, original, Some(it.was_restricted)));
     let pool = provision::pool(&view, &caller, request.pool.as_deref(), request.policy.as_deref(), None)?;
     let ack = request.ack.as_deref().map(parse_ack).transpose()?;
     let size = volume_bytes(request.size)?;

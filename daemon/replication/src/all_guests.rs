@@ -12,7 +12,11 @@ use xsan_cluster::guests::{GuestId, GuestRecord, PlanId};
 
 impl AllGuests {
     fn settings(&self, guest: &str) -> Settings {
-        Settings { selection: Selection::Guest(guest.to_owned()), every_seconds: self.every_seconds, warn_seconds: self.warn_seconds }
+        Settings {
+            selection: Selection::Guest(guest.to_owned()),
+            every_seconds: self.every_seconds,
+            warn_seconds: self.warn_seconds,
+        }
     }
 
     /// The guests that it selects and that no group has. One whose volumes are all in other groups needs none.
@@ -51,16 +55,38 @@ pub fn exists(view: &MetaState, name: &str) -> bool {
 }
 
 /// Changes a plan, or with a `peer` creates it.
-pub fn set(view: &MetaState, batch: &mut Batch, name: &str, peer: Option<&str>, change: &ChangeReplication) -> Result<()> {
+pub fn set(
+    view: &MetaState,
+    batch: &mut Batch,
+    name: &str,
+    peer: Option<&str>,
+    change: &ChangeReplication,
+) -> Result<()> {
     let mut plan = match peer {
-        Some(peer) => check_new(view, name, peer).map(|()| AllGuests { peer: peer.to_owned(), every_seconds: EVERY_SECONDS, ..AllGuests::default() })?,
+        Some(peer) => check_new(view, name, peer).map(|()| AllGuests {
+            peer: peer.to_owned(),
+            every_seconds: EVERY_SECONDS,
+            ..AllGuests::default()
+        })?,
         None => AllGuests::find(view, name)?,
     };
     let ChangeReplication { all_guests, excluded_guests, every_seconds, warn_seconds, .. } = change.clone();
-    if *change != (ChangeReplication { all_guests, excluded_guests: excluded_guests.clone(), every_seconds, warn_seconds, ..Default::default() }) {
-        return invalid(format!("{name} selects all guests, and has only an interval and exclusions"), "change one of its groups instead");
+    if *change
+        != (ChangeReplication {
+            all_guests,
+            excluded_guests: excluded_guests.clone(),
+            every_seconds,
+            warn_seconds,
+            ..Default::default()
+        })
+    {
+        return invalid(
+            format!("{name} selects all guests, and has only an interval and exclusions"),
+            "change one of its groups instead",
+        );
     }
-    (plan.every_seconds, plan.warn_seconds) = (every_seconds.unwrap_or(plan.every_seconds), warn_seconds.or(plan.warn_seconds));
+    (plan.every_seconds, plan.warn_seconds) =
+        (every_seconds.unwrap_or(plan.every_seconds), warn_seconds.or(plan.warn_seconds));
     plan.excluded = excluded_guests.map_or(plan.excluded, BTreeSet::from_iter);
     plan.excluded.iter().map(String::as_str).chain([name]).try_for_each(|guest| plan.settings(guest).check())?;
     if every_seconds.or(warn_seconds).is_some() {
@@ -69,7 +95,10 @@ pub fn set(view: &MetaState, batch: &mut Batch, name: &str, peer: Option<&str>, 
     let mut records = Transaction::default();
     plan.put(view, &mut records, name);
     // Release 0.3.0 would ignore it.
-    view.raise_command(raft_meta::format::GUESTS_SINCE).into_iter().chain([records.into()]).for_each(|it| batch.push(it));
+    view.raise_command(raft_meta::format::GUESTS_SINCE)
+        .into_iter()
+        .chain([records.into()])
+        .for_each(|it| batch.push(it));
     Ok(())
 }
 
@@ -83,7 +112,8 @@ pub fn delete(view: &MetaState, batch: &mut Batch, name: &str) {
 /// The name of a guest's group. The ID tells namesakes apart, and stands in for a name that a group cannot have.
 fn group_name(view: &MetaState, plan: &str, id: GuestId, guest: &str) -> String {
     let readable = format!("{plan}-{guest}");
-    let is_usable = readable.parse::<Name>().is_ok() && !exists(view, &readable) && matches!(Group::get(view, &readable), Ok(None));
+    let is_usable =
+        readable.parse::<Name>().is_ok() && !exists(view, &readable) && matches!(Group::get(view, &readable), Ok(None));
     if is_usable { readable } else { format!("{plan:.40}-{id}") }
 }
 
@@ -125,7 +155,9 @@ fn step(member: &Member, view: &MetaState, name: &str, before: &AllGuests) -> Re
 
 /// Creates the missing groups of a peer's plans, and passes changed settings on. Their first round finds their volumes.
 pub(crate) async fn follow(member: &Member, peer: &str) -> Result<()> {
-    let names = Vec::from_iter(AllGuests::all(&member.view()).filter(|(_, it)| it.peer == peer).map(|(name, _)| name.to_owned()));
+    let names = Vec::from_iter(
+        AllGuests::all(&member.view()).filter(|(_, it)| it.peer == peer).map(|(name, _)| name.to_owned()),
+    );
     for name in names {
         loop {
             let view = member.view();

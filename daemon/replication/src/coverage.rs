@@ -58,7 +58,9 @@ pub fn evidence(view: &MetaState, now_millis: u64) -> Vec<Evidence> {
         all.push(Evidence { guest, volumes, point, late_seconds, is_working, ..of_plan(name, &group.peer) });
     }
     for (name, plan) in AllGuests::all(view) {
-        all.extend(plan.waiting(view).into_iter().map(|(id, _)| Evidence { guest: Some(id), ..of_plan(name, &plan.peer) }));
+        all.extend(
+            plan.waiting(view).into_iter().map(|(id, _)| Evidence { guest: Some(id), ..of_plan(name, &plan.peer) }),
+        );
     }
     all
 }
@@ -73,11 +75,15 @@ fn point(view: &MetaState, group: &Group, guest: Option<GuestId>) -> Option<Poin
             return doubtful(Doubt::Unchecked(format!("site {peer} does not respond")));
         }
         Some(coverage) if !coverage.is_checked => {
-            return doubtful(Doubt::Unchecked(format!("site {peer} has not said whether it can read its recovery point")));
+            return doubtful(Doubt::Unchecked(format!(
+                "site {peer} has not said whether it can read its recovery point"
+            )));
         }
         Some(coverage) => coverage,
     };
-    let with = |wanted: &'static [Covered]| coverage.volumes.iter().filter(move |(_, it)| wanted.contains(it)).map(|(id, _)| *id);
+    let with = |wanted: &'static [Covered]| {
+        coverage.volumes.iter().filter(move |(_, it)| wanted.contains(it)).map(|(id, _)| *id)
+    };
     let described = group.marks.descriptions.get(&coverage.point).cloned().unwrap_or_default();
     let has_state = with(&[Covered::Whole]).any(|volume| is_state_volume(view, volume));
     Some(Point {

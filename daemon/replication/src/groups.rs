@@ -6,7 +6,9 @@ mod selection;
 pub use selection::Selected;
 pub(crate) use selection::{is_free, select};
 
-use crate::records::{AllGuests, GROUPS_MAX, Group, Guest, Named, Peer, Point, Promotion, Role, Selection, Settings, volume_name};
+use crate::records::{
+    AllGuests, GROUPS_MAX, Group, Guest, Named, Peer, Point, Promotion, Role, Selection, Settings, volume_name,
+};
 use crate::retention::{KEEP_DAYS_MAX, PERIODS_MAX};
 use crate::site::Site;
 use crate::{Result, invalid, overtaken, refused, store, watch};
@@ -92,7 +94,8 @@ pub fn change(
 ) -> Result<()> {
     let group = Group::find(view, name)?;
     let &ChangeReplication { keep_days, keep_months, keep_years, .. } = change;
-    if group.role != Role::Primary && *change != (ChangeReplication { keep_days, keep_months, keep_years, ..ChangeReplication::default() })
+    if group.role != Role::Primary
+        && *change != (ChangeReplication { keep_days, keep_months, keep_years, ..ChangeReplication::default() })
     {
         return invalid(
             format!("this site is not the primary of group {name}, so it can change only its own history"),
@@ -129,7 +132,9 @@ fn apply(
     let Periods { monthly, yearly } = PERIODS_MAX;
     if group.keep_days > KEEP_DAYS_MAX || group.marks.periods.monthly > monthly || group.marks.periods.yearly > yearly {
         return invalid(
-            format!("a site keeps recovery points for at most {KEEP_DAYS_MAX} days, {monthly} months and {yearly} years"),
+            format!(
+                "a site keeps recovery points for at most {KEEP_DAYS_MAX} days, {monthly} months and {yearly} years"
+            ),
             "use backups for longer times",
         );
     }
@@ -323,7 +328,13 @@ pub async fn guest(site: &Site, name: &str, point: Option<&str>) -> Result<Guest
     let disk = |(target, key)| Some((target, volume_name(view, volume(key)?)?.to_owned()));
     let hypervisor = if definition.trim_start().starts_with('<') { "libvirt" } else { "proxmox" }.to_owned();
     let name = if let Selection::Guest(guest) = &group.settings.selection { guest.clone() } else { String::new() };
-    let mut guest = GuestDefinition { hypervisor, name, definition, disks: disks.into_iter().filter_map(disk).collect(), files: Vec::new() };
+    let mut guest = GuestDefinition {
+        hypervisor,
+        name,
+        definition,
+        disks: disks.into_iter().filter_map(disk).collect(),
+        files: Vec::new(),
+    };
     // The volumes of a replica may be between two points.
     let point = point.or(group.intact_points(view).last().filter(|_| group.role.is_replica()));
     let mut volumes = match point {

@@ -1,6 +1,8 @@
 //! The flaws of points, and what a replica reports of them (docs/design/replication.md#flaws). Pure.
 
-use crate::records::{Alarm, Flaw, Group, Key, Marks, Point, PointId, Report, Role, Selection, VOLUMES_MAX, volume_name};
+use crate::records::{
+    Alarm, Description, Flaw, Group, Key, Marks, Point, PointId, Report, Role, Selection, VOLUMES_MAX, volume_name,
+};
 use raft_meta::MetaState;
 use raft_meta::format::GUESTS_SINCE;
 use std::ops::Range;
@@ -122,7 +124,14 @@ impl Group {
         let known = [self.confirmed(), self.offer()].map(|point| point.map(|point| point.id));
         marks.descriptions.retain(|id, it| known.contains(&Some(*id)) && *it != Description::default());
         match self.role.is_replica() {
-            true => Marks { report: None, released: None, descriptions: [].into(), lost: [].into(), awaits_guest: true, ..marks },
+            true => Marks {
+                report: None,
+                released: None,
+                descriptions: [].into(),
+                lost: [].into(),
+                awaits_guest: true,
+                ..marks
+            },
             false => marks,
         }
     }

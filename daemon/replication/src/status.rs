@@ -21,7 +21,12 @@ fn seconds_since(millis: u64, now_millis: u64) -> u64 {
 pub(crate) fn point(view: &MetaState, group: &Group, point: &Point, now_millis: u64) -> RecoveryPoint {
     let name = point.name(view);
     let snapshot = point.pins.values().find_map(|pin| view.snapshot_named(pin.volume, &name)?.1.snapshot.as_ref());
-    let mut volumes: Vec<_> = point.pins.values().filter(|pin| !is_state_volume(view, pin.volume)).filter_map(|pin| name_at(view, *pin)).collect();
+    let mut volumes: Vec<_> = point
+        .pins
+        .values()
+        .filter(|pin| !is_state_volume(view, pin.volume))
+        .filter_map(|pin| name_at(view, *pin))
+        .collect();
     volumes.sort();
     let (millis, age_seconds) =
         (snapshot.map_or(0, |it| it.created_millis), seconds_since(point.current_millis, now_millis));
@@ -218,8 +223,13 @@ pub fn add_to(status: &mut ClusterStatus, view: &MetaState, now_millis: u64) -> 
         }
     }
     for (name, plan) in AllGuests::all(view) {
-        let advice = format!("correct that, or omit the guest with `{}`", command!("replication set {} --exclude GUEST", name));
-        problems.extend(plan.fault.clone().map(|text| Problem::new(HealthCode::REPLICATION_FAILED, Severity::Warning, name, text, advice)));
+        let advice =
+            format!("correct that, or omit the guest with `{}`", command!("replication set {} --exclude GUEST", name));
+        problems.extend(
+            plan.fault
+                .clone()
+                .map(|text| Problem::new(HealthCode::REPLICATION_FAILED, Severity::Warning, name, text, advice)),
+        );
         status.replication.push(plan.info(view, name));
     }
     for (name, group) in Group::all(view) {

@@ -4,8 +4,8 @@ use crate::digests;
 use crate::invitation::Invitation;
 use crate::protocol::{Frame, Link, Offer, Read, Request, Summary};
 use crate::records::{
-    Alarm, Description, Fault, Flaw, Group, Guest, Invited, Marks, Member, Peer, Point, Promotion, Report, Role, Seen, Selection,
-    Settings, Transfer,
+    Alarm, Description, Fault, Flaw, Group, Guest, Invited, Marks, Member, Peer, Point, Promotion, Report, Role, Seen,
+    Selection, Settings, Transfer,
 };
 use crate::space::{PoolSpace, holds, largest_hold, may_fit};
 use raft_meta::PinId;
@@ -96,7 +96,11 @@ fn records_keep_their_bytes() {
         alarms: [(7, Alarm { found_millis: 5, lost_segments: 6, cursor: Some(0) })].into(),
         report: Some(Report { point: Some(2), volumes: [7].into(), is_damaged: true, ..Report::default() }),
         released: Some(point(2, None)),
-        descriptions: [(2, Description { guest: Some(GuestId(9)), has_firmware: true, has_tpm: false, omissions: vec!["o".into()] })].into(),
+        descriptions: [(
+            2,
+            Description { guest: Some(GuestId(9)), has_firmware: true, has_tpm: false, omissions: vec!["o".into()] },
+        )]
+        .into(),
         lost: [(7, (VolumeId(4), "v".into()))].into(),
         awaits_guest: true,
         periods: raft_meta::Periods { monthly: 3, yearly: 2 },

@@ -67,7 +67,7 @@ fn a_guest_is_protected_only_while_its_newest_backup_has_all_that_it_uses() {
     define(&site, "shop", &["sys", "data"], "");
     eventually("the watcher finds the disk", || site.health().contains("PROTECTION_GAP").ok_or_else(|| site.health()));
     let (state, reason) = protection(&site, "shop");
-    assert!(state == "partial" && site.run("health").code == 0, "{reason}");
+    assert!(state == "partial" && !site.run("health").has_problem("PROTECTION_GAP", "shop", &[]), "{reason}");
     site.ok(run);
     assert_eq!(
         (protection(&site, "shop").0, site.ok("backup schedule show nightly")["guest"].clone()),
@@ -189,12 +189,48 @@ fn a_volume_that_is_restored_under_its_name_returns_to_its_schedule() {
     let site = site();
     site.ok("backup schedule set disks sys --to nas --every 1d");
     site.ok("backup schedule run disks --wait");
-    site.ok("volume delete sys --yes");
+    site.ok("volume delete sys --yes --with-snapshots");
     site.ok("volume create sys --size 8MiB");
     assert!(site.health().contains("BACKUP_VOLUME_SKIPPED"), "an empty volume of that name is no successor");
     site.ok("volume delete sys --yes --now");
     site.ok("backup restore sys sys --from nas");
     let listed = || site.ok("backup schedule show disks");
-    eventually("it succeeds the deleted one", || (listed()["volumes"] == json!(["sys"])).ok_or_else(|| listed().to_string()));
+    eventually("it succeeds the deleted one", || {
+        (listed()["volumes"] == json!(["sys"])).ok_or_else(|| listed().to_string())
+    });
     site.ok("backup schedule run disks --wait");
+}
+
+#[test]
+fn all_guests_fail_over_with_their_files_and_an_undeleted_disk_returns() {
+    let (east, west) = (site(), Site::with_libvirt());
+    west.write("defines", "");
+    define(&east, "web", &["sys", "data"], "");
+    fill(&east, &["sys", "data"], 1);
+    let invitation = east.ok("replication invite west")["invitation"].as_str().expect("a text").to_owned();
+    west.ok(&format!("replication accept east {invitation}"));
+    east.define("scratch", &["scratch"], "", "");
+    east.ok("replication create dr --to west --all-guests --exclude scratch --every 1s");
+    let becomes = |state: &str| {
+        eventually(state, || {
+            let seen = protection(&east, "web");
+            (seen.0 == state).ok_or_else(|| format!("{seen:?}: {}", east.run("replication list").stdout))
+        });
+    };
+    becomes("protected");
+    assert_eq!(east.ok("replication show dr")["groups"], json!(["dr-web"]));
+    assert_eq!(west.ok("volume list").as_array().map(Vec::len), Some(2), "the state is hidden at the replica too");
+
+    east.ok("volume delete data --yes --with-snapshots");
+    assert_eq!(protection(&east, "web").0, "partial");
+    east.ok("volume undelete data");
+    becomes("protected");
+
+    fill(&east, &["sys", "data"], 2);
+    east.ok("replication demote dr-web");
+    west.ok("replication promote dr-web");
+    west.ok("replication define dr-web");
+    let file = |site: &Site, name: &str| site.read(&format!("{name}.xml"));
+    assert!(file(&west, "web").contains(UUID) && file(&west, "web").contains("hunter2"), "{}", file(&west, "web"));
+    assert!(has_content(&west, "sys", 2) && has_content(&west, "data", 2), "{}", file(&west, "web"));
 }

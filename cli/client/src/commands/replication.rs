@@ -219,7 +219,8 @@ impl From<PeerSettings> for ChangeSite {
 impl From<GroupSettings> for ChangeReplication {
     fn from(settings: GroupSettings) -> Self {
         let GroupSettings { volumes, label, guest, all_guests, excluded, exclude_none, every, warn_after } = settings;
-        let (excluded_guests, every_seconds, warn_seconds) = (excluded.or(exclude_none.then(Vec::new)), every, warn_after);
+        let (excluded_guests, every_seconds, warn_seconds) =
+            (excluded.or(exclude_none.then(Vec::new)), every, warn_after);
         Self { volumes, label, guest, all_guests, excluded_guests, every_seconds, warn_seconds, ..Self::default() }
     }
 }
@@ -255,7 +256,10 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
             let request = CreateReplication { name: group.name, peer: to, settings: settings.into() };
             let group = client.create_group(&request).await?;
             if group.all_guests {
-                let text = format!("each guest gets a group that is copied to {}; `xsan replication list` shows them", group.peer);
+                let text = format!(
+                    "each guest gets a group that is copied to {}; `xsan replication list` shows them",
+                    group.peer
+                );
                 output::done(output, &group, &text);
                 return Ok(());
             }

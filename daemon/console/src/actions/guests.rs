@@ -26,8 +26,10 @@ async fn snapshot(cx: &Context) -> Planned<'_> {
 }
 
 async fn delete_point(cx: &Context) -> Planned<'_> {
-    let (GuestInfo { id, name, .. }, point) = (GuestInfo::find(&cx.status.guests, cx.fields.text("id"))?, cx.fields.text("snapshot"));
-    let mut form = Form::new(cx, format!("Delete recovery point {point} of guest {name}"), "virt delete-snapshot").of(name);
+    let (GuestInfo { id, name, .. }, point) =
+        (GuestInfo::find(&cx.status.guests, cx.fields.text("id"))?, cx.fields.text("snapshot"));
+    let mut form =
+        Form::new(cx, format!("Delete recovery point {point} of guest {name}"), "virt delete-snapshot").of(name);
     form.back = Some(route!("/guests/{}", id));
     form.argument(point);
     form.loses(point, "Its snapshots of all volumes. This cannot be undone. The guest itself is not changed.");

@@ -37,7 +37,9 @@ pub(super) fn list(cx: &Context) -> Page {
     };
     let guests = match shown {
         [] => empty("No guests", "The hosts report their guests of libvirt and Proxmox VE every minute."),
-        _ => html! { (table("Guests", &["Name", "Host", "State", "Data", "Protection"].map(|it| (it, "")), rows)) (pages) },
+        _ => {
+            html! { (table("Guests", &["Name", "Host", "State", "Data", "Protection"].map(|it| (it, "")), rows)) (pages) }
+        }
     };
     let codes = [HealthCode::PROTECTION_GAP, HealthCode::SNAPSHOT_SCHEDULE_FAILED, HealthCode::BACKUP_GUEST_SKIPPED];
     let body = html! {
@@ -104,5 +106,9 @@ pub(super) async fn one(cx: &Context, id: &str) -> Result<Page, ClientError> {
         (card("plans", "Plans", html! {}, plans(cx, guest)))
         (card("points", "Snapshots", html! {}, points(cx, guest, &cx.client.list_guest_points(&guest.id).await?)))
     };
-    Ok(Page { title: format!("Guest {}", guest.name), tools: actions::SNAPSHOT.primary(cx, &[("id", &guest.id)]), body })
+    Ok(Page {
+        title: format!("Guest {}", guest.name),
+        tools: actions::SNAPSHOT.primary(cx, &[("id", &guest.id)]),
+        body,
+    })
 }

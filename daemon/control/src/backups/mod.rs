@@ -183,7 +183,12 @@ pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
     }
     let listed = view.backup_schedules.values().filter(|it| it.running.is_none()).flat_map(|it| &it.settings.volumes);
     let deleted = listed.filter(|id| view.volume(**id).is_none() || view.is_trashed(**id));
-    if let Some(command) = deleted.filter_map(|old| settings::replace_volume(view, *old, successor(view, *old, view.volumes.get(old)?.name.as_str())?).next()).next() {
+    if let Some(command) = deleted
+        .filter_map(|old| {
+            settings::replace_volume(view, *old, successor(view, *old, view.volumes.get(old)?.name.as_str())?).next()
+        })
+        .next()
+    {
         return Step::Propose(command);
     }
     let is_idle = |it: &&BackupSchedule| it.running.is_none() && has_work(view, it);

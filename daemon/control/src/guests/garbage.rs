@@ -82,7 +82,8 @@ pub fn unneeded(view: &MetaState, now_millis: u64) -> Vec<Command> {
         commands.extend((!records.is_empty()).then(|| records.into()));
         owned.extend(points::state_volume(view, id.0).map(|volume| volume.id));
     }
-    let is_orphan = |id: &&VolumeId| is_state_volume(view, **id) && !owned.contains(*id) && view.replicated(**id).is_none();
+    let is_orphan =
+        |id: &&VolumeId| is_state_volume(view, **id) && !owned.contains(*id) && view.replicated(**id).is_none();
     commands.extend(view.volume_names.values().filter(is_orphan).map(|id| points::discard(*id, now_millis)));
     commands
 }

@@ -1,7 +1,7 @@
 //! The volumes that a group has now (docs/design/replication.md#members).
 
-use crate::records::Description;
 use crate::protocol::sanitized;
+use crate::records::Description;
 use crate::records::{
     DEFINITION_BYTES_MAX, Group, Guest, Key, Member, Named, Point, Selection, Unfound, VOLUMES_MAX, volume_name,
 };
@@ -52,9 +52,14 @@ pub(crate) async fn select(site: &Site, name: &str, group: &Group) -> Result<Sel
             let why = match Box::pin(site.scheduler.observe(guest, resolve)).await {
                 // Its definition and its files here are from before the other site took over.
                 Ok(found) if group.marks.awaits_guest && !found.guest.is_active => {
-                    format!("guest {guest} has not run here since the failover; `{}` updates it", command!("replication define {}", name))
+                    format!(
+                        "guest {guest} has not run here since the failover; `{}` updates it",
+                        command!("replication define {}", name)
+                    )
                 }
-                Ok(found) => return Selected::of_guest(&site.member().view(), name, found)?.with_state(site, group).await,
+                Ok(found) => {
+                    return Selected::of_guest(&site.member().view(), name, found)?.with_state(site, group).await;
+                }
                 Err(error) => error.message,
             };
             known.description.omissions.push(sanitized(&why));
@@ -109,7 +114,10 @@ impl Selected {
             return invalid(text, "replicate its volumes instead");
         }
         let (free, taken): (Vec<_>, Vec<_>) = guest.volumes.iter().partition(|disk| is_free(view, group, disk.id));
-        let owner = |volume| view.replicated(volume).map_or("is incomplete".to_owned(), |it| format!("is in replication group {}", it.group));
+        let owner = |volume| {
+            view.replicated(volume)
+                .map_or("is incomplete".to_owned(), |it| format!("is in replication group {}", it.group))
+        };
         let omissions = taken.iter().map(|disk| format!("volume {} {}", disk.name, owner(disk.id))).collect();
         let description = Description { guest: Some(found.id), omissions, ..Description::default() };
         let (volumes, skipped) = (free.iter().map(|disk| disk.id).collect(), guest.skipped.clone());
@@ -126,9 +134,13 @@ impl Selected {
         let previous = group.points.last().map(|point| point.name(&view));
         let kept = match guest.file_fault() {
             _ if group.marks.report.is_none() => Err("both sites need release 0.4.0 for the guest's files".to_owned()),
-            _ if self.volumes.len() >= VOLUMES_MAX => Err("the group has too many volumes for the guest's files".to_owned()),
+            _ if self.volumes.len() >= VOLUMES_MAX => {
+                Err("the group has too many volumes for the guest's files".to_owned())
+            }
             Some(fault) => Err(fault.message),
-            None => site.scheduler.keep_state(group.id, guest, previous.as_deref()).await.map_err(|error| error.message),
+            None => {
+                site.scheduler.keep_state(group.id, guest, previous.as_deref()).await.map_err(|error| error.message)
+            }
         };
         let is_member = |volume: &VolumeId| group.selected().any(|(_, member)| member == *volume);
         match kept {
@@ -193,7 +205,8 @@ impl Selected {
                 return invalid(format!("volume {volume_name} is incomplete"), advice);
             }
             // A volume that returns or succeeds another keeps that key, so the replica has a base or something to compare.
-            let is_former = |_: &Key, (other, last_name): &mut (VolumeId, String)| *other == volume || last_name == volume_name;
+            let is_former =
+                |_: &Key, (other, last_name): &mut (VolumeId, String)| *other == volume || last_name == volume_name;
             let lost = group.marks.lost.extract_if(.., is_former).map(|(key, _)| key).last();
             while group.members.values().all(|member| member.volume != volume) {
                 let pins = group.points.iter().flat_map(|point| &point.pins);

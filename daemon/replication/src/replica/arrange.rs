@@ -9,9 +9,7 @@ use crate::{Result, definitions, invalid, refused};
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::options::{ENCRYPT, SPACE_RESERVATION, Target};
 use raft_meta::replicated::Replicated;
-use raft_meta::{
-    Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Transaction,
-};
+use raft_meta::{Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Transaction};
 use std::collections::BTreeSet;
 use xsan_access::copies::{Audience, note_primary};
 use xsan_access::defaults::{self, Content};

@@ -127,7 +127,9 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
         return invalid("the group has no volumes", &format!("see `{}`", command!("replication show {}", name)));
     }
     // A rollback leaves the volumes of a guest between two instants for a while.
-    if let Some(name) = names.iter().find(|name| view.volume_named(name).is_some_and(|it| view.incomplete(it.id).is_some())) {
+    if let Some(name) =
+        names.iter().find(|name| view.volume_named(name).is_some_and(|it| view.incomplete(it.id).is_some()))
+    {
         return Err(refused(ErrorKind::Unavailable, format!("volume {name} is incomplete"), "see `xsan health`"));
     }
     let pins: Option<Vec<PinId>> = match before.point(before.common) {
@@ -220,7 +222,11 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
             }),
             is_suspect: group.marks.flaw(point.id, key).is_suspect,
             is_encrypted: view.encrypts(pin.volume),
-            traits: Some(VolumeTraits { notes: Default::default(), suspect: None, ..VolumeTraits::of(view, pin.volume) }),
+            traits: Some(VolumeTraits {
+                notes: Default::default(),
+                suspect: None,
+                ..VolumeTraits::of(view, pin.volume)
+            }),
             state_key: StateKey::of(view, pin.volume),
             is_restricted: grants.is_some(),
             grants,

@@ -7,7 +7,9 @@ use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{ChangeReplication, PointQuery, PromoteReplication, ReplicationInfo, ReplicationRole, TestReplication, command};
+use xsan_api::{
+    ChangeReplication, PointQuery, PromoteReplication, ReplicationInfo, ReplicationRole, TestReplication, command,
+};
 use xsan_backup_client::{GuestRestore, GuestRestoreOptions, StoredGuest, adapt_definition};
 use xsan_env::os::OsRuntime;
 
@@ -48,12 +50,17 @@ pub struct DefineArgs {
 pub(super) async fn define(client: &Client, args: DefineArgs, output: Output) -> Result<(), Failure> {
     let DefineArgs { group: GroupName { name }, suffix, point, copy } = args;
     if suffix.is_none() && client.show_group(&name).await?.role != ReplicationRole::Primary {
-        let advice = format!("run `{}` first, or `{}`", command!("replication promote {}", name), command!("replication test {}", name));
+        let advice = format!(
+            "run `{}` first, or `{}`",
+            command!("replication promote {}", name),
+            command!("replication test {}", name)
+        );
         return Err(refused("invalid", format!("this site is not the primary of group {name}"), &advice));
     }
     let mut stored = StoredGuest::from(client.replicated_guest(&name).query(&PointQuery { point }).await?);
     stored.disks.iter_mut().for_each(|(_, volume)| volume.extend(suffix.clone()));
-    let (status, copy) = (client.status().await?, suffix.map(|suffix| copy.unwrap_or(format!("{}{suffix}", stored.name))));
+    let (status, copy) =
+        (client.status().await?, suffix.map(|suffix| copy.unwrap_or(format!("{}{suffix}", stored.name))));
     let in_place = copy.is_none() && stored.is_defined_here(&status).await?;
     let options = GuestRestoreOptions { name: copy, volumes_exist: true, in_place, ..GuestRestoreOptions::default() };
     let mut restore = GuestRestore::plan(&status, &stored, &options).await?;
@@ -61,7 +68,9 @@ pub(super) async fn define(client: &Client, args: DefineArgs, output: Output) ->
     restore.warnings.iter().for_each(|warning| output::warning!("{warning}"));
     if !restore.is_copy {
         // From now on, the group takes the definition and the files from this site.
-        client.change_group(&name, &ChangeReplication { guest: Some(restore.name.clone()), ..Default::default() }).await?;
+        client
+            .change_group(&name, &ChangeReplication { guest: Some(restore.name.clone()), ..Default::default() })
+            .await?;
     }
     let text = format!("guest {} is defined; to start it: {}", restore.name, restore.start_command());
     output::done(output, &serde_json::json!({ "name": restore.name, "volumes": restore.volumes }), &text);
@@ -179,7 +188,10 @@ pub(super) async fn definition(
     let observer = crate::commands::backup::observer();
     guest.definition = adapt_definition(client, &guest.definition, &disks, &observer).await?;
     if !std::mem::take(&mut guest.files).is_empty() {
-        output::warning!("a definition lacks the UEFI variables and the TPM state; `{}` restores them", command!("replication define {}", name));
+        output::warning!(
+            "a definition lacks the UEFI variables and the TPM state; `{}` restores them",
+            command!("replication define {}", name)
+        );
     }
     output::show(output, &guest, || output::write(guest.definition.as_bytes()));
     Ok(())
