@@ -3,9 +3,10 @@
 use crate::tools::{name, succeed};
 use crate::wait::eventually;
 use serde_json::Value;
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::{Arc, Condvar, Mutex, mpsc};
+use std::sync::{Arc, Condvar, Mutex, Weak, mpsc};
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
 use xsan_api::ApiError;
@@ -15,17 +16,28 @@ use xsan_launcher::{Dev, client, last_lines};
 /// A connection to a volume.
 pub type Guest = Client<UnixStream>;
 
-/// Clusters that run at the same time in one test process.
+/// Tests that run clusters at the same time in one test process.
 const AT_ONCE: u64 = 2;
 /// Free bytes that a test asks for before it starts.
 const FREE_BYTES: u64 = 8 << 30;
 
 static RUNNING: (Mutex<u64>, Condvar) = (Mutex::new(0), Condvar::new());
 
-/// Bounds how many clusters run at the same time.
+thread_local! {
+    static OWN_TURN: RefCell<Weak<Turn>> = const { RefCell::new(Weak::new()) };
+}
+
+/// Bounds how many tests run clusters at the same time.
 struct Turn;
 
 impl Turn {
+    /// The clusters of one test share a turn, or two tests could each wait for their second one.
+    fn of_test() -> Arc<Self> {
+        let turn = OWN_TURN.with_borrow(Weak::upgrade).unwrap_or_else(|| Arc::new(Self::take()));
+        OWN_TURN.set(Arc::downgrade(&turn));
+        turn
+    }
+
     fn take() -> Self {
         let (running, freed) = &RUNNING;
         let mut running = running.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -162,7 +174,7 @@ impl Cluster {
     /// There is too little space.
     #[must_use]
     pub fn new(options: &[&str]) -> Self {
-        let turn = Arc::new(Turn::take());
+        let turn = Turn::of_test();
         let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let free = free_bytes(&base);
         assert!(

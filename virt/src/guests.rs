@@ -245,7 +245,7 @@ pub async fn detach(client: Option<&Client>, domain: &str, volume: &str, scope: 
     let scope = or_both(scope, is_active);
     let live = find(current).filter(|_| is_active && scope.live);
     if live.is_none() && !(scope.config && find(persistent).is_some()) {
-        return Err(not_attached(domain, volume, "`xsan virt list` shows the attached volumes"));
+        return Err(not_attached(domain, volume, "`xsan virt list --disks` shows the attached volumes"));
     }
     if let Some(disk) = live {
         if monitor::is_paused_by_error(libvirt, domain).await? || libvirt.state(domain).await?.is_paused() {

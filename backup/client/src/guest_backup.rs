@@ -31,7 +31,7 @@ impl Guest {
         let name = &guest.name;
         if guest.volumes.is_empty() {
             let text = format!("guest {name} cannot be backed up: {}", guest.omissions().join(", "));
-            return Err(error(Invalid, text, "`xsan virt list` shows the volumes of this host's libvirt guests"));
+            return Err(error(Invalid, text, "`xsan virt list` shows the guests and their volumes"));
         }
         for target in &guest.skipped {
             observer.notice(&match guest.misnamed.iter().find(|disk| disk.target == *target) {

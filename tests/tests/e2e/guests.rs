@@ -192,7 +192,7 @@ fn a_volume_that_is_restored_under_its_name_returns_to_its_schedule() {
     site.ok("volume delete sys --yes --with-snapshots");
     site.ok("volume create sys --size 8MiB");
     assert!(site.health().contains("BACKUP_VOLUME_SKIPPED"), "an empty volume of that name is no successor");
-    site.ok("volume delete sys --yes --now");
+    site.ok("volume rename sys empty");
     site.ok("backup restore sys sys --from nas");
     let listed = || site.ok("backup schedule show disks");
     eventually("it succeeds the deleted one", || {
@@ -203,8 +203,8 @@ fn a_volume_that_is_restored_under_its_name_returns_to_its_schedule() {
 
 #[test]
 fn all_guests_fail_over_with_their_files_and_an_undeleted_disk_returns() {
-    let (east, west) = (site(), Site::with_libvirt());
-    west.write("defines", "");
+    let [east, west] = [(); 2].map(|()| Site::with_libvirt_in(&["--processes", "--nodes", "1"]));
+    [&east, &west].iter().for_each(|site| site.write("defines", ""));
     define(&east, "web", &["sys", "data"], "");
     fill(&east, &["sys", "data"], 1);
     let invitation = east.ok("replication invite west")["invitation"].as_str().expect("a text").to_owned();

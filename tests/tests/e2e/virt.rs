@@ -67,34 +67,34 @@ fn a_guest_gets_a_volume_as_a_disk_and_gives_it_back() {
     let path = path_with(&programs);
     let ask = |arguments: &[&str]| virt(&cluster, &path, arguments);
     cluster.create_volume("data1", "64MiB");
-    assert_eq!(ask(&["list"]).json(), json!([]));
+    assert_eq!(ask(&["list", "--disks"]).json(), json!([]));
 
     let attached = ask(&["attach", "web1", "data1"]).json();
     let xml = attached["xml"].as_str().expect("what libvirt was given");
     assert!(xml.contains("<reconnect delay='300'/>") && xml.contains("nbd.sock'"), "{xml}");
     let disk = json!([{ "domain": "web1", "volume": "data1", "target": "vdb", "now": false, "config": true, "state": "shut off", "missing": false }]);
-    assert_eq!(ask(&["list"]).json(), disk);
+    assert_eq!(ask(&["list", "--disks"]).json(), disk);
 
     let code = |arguments: &[&str]| ask(arguments).code;
     assert_eq!(code(&["attach", "web1", "data1"]), 5, "two disks with the same data");
     assert_eq!((code(&["attach", "web2", "data1"]), code(&["attach", "web1", "data2"])), (4, 4));
-    assert_eq!(ask(&["list"]).json(), disk, "what was refused has changed nothing");
+    assert_eq!(ask(&["list", "--disks"]).json(), disk, "what was refused has changed nothing");
 
     assert_eq!(ask(&["resize", "web1", "data1", "--size", "128MiB"]).code, 0);
     assert_eq!(cluster.ok(&["volume", "stat", "data1"])["size"], Value::from(128 << 20));
     cluster.ok(&["volume", "delete", "data1", "--yes"]);
-    let listed = ask(&["list"]).json();
+    let listed = ask(&["list", "--disks"]).json();
     assert!(listed[0]["volume"] == "data1" && listed[0]["missing"] == true && listed[1].is_null(), "{listed}");
     cluster.create_volume("data1", "64MiB");
-    assert_eq!(ask(&["list"]).json()[0]["missing"], false);
+    assert_eq!(ask(&["list", "--disks"]).json()[0]["missing"], false);
     assert_eq!((code(&["detach", "web1", "data1"]), code(&["detach", "web1", "data1"])), (0, 4));
-    assert_eq!(ask(&["list"]).json(), json!([]));
+    assert_eq!(ask(&["list", "--disks"]).json(), json!([]));
 }
 
 #[test]
 fn a_host_without_libvirt_is_told_what_to_install() {
     let cluster = Cluster::started();
-    let refused = virt(&cluster, "/nowhere", &["list"]);
+    let refused = virt(&cluster, "/nowhere", &["list", "--disks"]);
     assert_eq!(refused.code, 4, "{refused:?}");
     assert!(refused.stderr.contains("libvirt-clients"), "{refused:?}");
 }
@@ -209,27 +209,27 @@ fn virtio_disks_are_managed_like_nbd_disks_and_follow_the_name() {
     let memory = memory.replace("<access", "<source type='memfd'/><access");
     std::fs::write(programs.join("disks"), memory).expect("a definition");
     assert!(ask(&attach).json()["xml"].as_str().is_some_and(|xml| xml.contains("/virtio/by-name/vm1'")));
-    let disk = ask(&["list"]).json()[0].clone();
+    let disk = ask(&["list", "--disks"]).json()[0].clone();
     assert!(disk["volume"] == "vm1" && disk["virtio"] == true, "{disk}");
     assert_eq!(ask(&["resize", "web1", "vm1", "--size", "128MiB"]).json()["size"], 128 << 20);
 
     cluster.ok(&["volume", "rename", "vm1", "broken"]);
-    assert_eq!(ask(&["list"]).json()[0]["missing"], true);
+    assert_eq!(ask(&["list", "--disks"]).json()[0]["missing"], true);
     cluster.create_volume("vm1", "64MiB");
     let sockets = cluster.dir().join("virtio");
     eventually("the name leads to the new volume", || match std::fs::read_link(sockets.join("by-name/vm1")) {
         Ok(target) if target == Path::new("../v2") => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    assert_eq!(ask(&["list"]).json()[0]["missing"], false);
+    assert_eq!(ask(&["list", "--disks"]).json()[0]["missing"], false);
     assert_eq!(ask(&["detach", "web1", "vm1"]).code, 0);
-    assert_eq!(ask(&["list"]).json(), json!([]));
+    assert_eq!(ask(&["list", "--disks"]).json(), json!([]));
 
     // As earlier releases printed it.
     let by_id = format!("<disk type='vhostuser'><source path='{}/v1'/><target dev='vda'/></disk>\n", sockets.display());
     std::fs::write(programs.join("disks"), by_id).expect("a definition");
-    let disk = ask(&["list"]).json()[0].clone();
+    let disk = ask(&["list", "--disks"]).json()[0].clone();
     assert!(disk["volume"] == "broken" && disk["by_id"] == true, "{disk}");
     assert_eq!(ask(&["detach", "web1", "broken"]).code, 0);
-    assert_eq!(ask(&["list"]).json(), json!([]));
+    assert_eq!(ask(&["list", "--disks"]).json(), json!([]));
 }
