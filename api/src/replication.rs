@@ -160,6 +160,9 @@ pub struct ReplicationInfo {
     pub guest: Option<String>,
     /// The disks of that guest that are no volumes of this cluster. Only in the response that creates the group.
     pub skipped_disks: Vec<String>,
+    /// Why the other site will not get all of the guest's present state. Only in the response to a demotion.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omissions: Vec<String>,
     /// The time between two rounds.
     pub every_seconds: u32,
     /// The age from which health warns.

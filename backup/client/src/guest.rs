@@ -144,6 +144,19 @@ impl Guest {
         ))
     }
 
+    /// Counts absent files as unread. Only a guest that has never run lacks them for a good reason.
+    pub fn expect_files(&mut self) {
+        let has = |prefix| self.files.iter().any(|file| file.name.starts_with(prefix));
+        let parts = [
+            (self.has_firmware() && !has(NVRAM), "its UEFI variables"),
+            (self.has_tpm && !self.is_proxmox && !has(TPM_PREFIX), "the state of its TPM"),
+        ];
+        if self.unread.is_empty() {
+            let absent = parts.into_iter().filter(|(is_absent, _)| *is_absent);
+            self.unread.extend(absent.map(|(_, part)| format!("{part} (its host has no such file)")));
+        }
+    }
+
     /// Why some of its files are not in its backup.
     pub fn file_fault(&self) -> Option<ApiError> {
         let text = format!("the backup of guest {} lacks {}", self.name, self.unread.join(", and "));

@@ -79,7 +79,9 @@ fn volume_name(view: &MetaState, caller: &Caller, text: &str, is_trashed: bool) 
             .as_str(),
         None => text,
     };
-    caller.sees(name).then(|| name.to_owned())
+    // An admin may have to move a state volume out of a pool.
+    let is_hidden = xsan_cluster::points::is_state_name(name) && caller.role < xsan_api::Role::Admin;
+    (caller.sees(name) && !is_hidden).then(|| name.to_owned())
 }
 
 /// The name of a snapshot that is given by its name or its ID.

@@ -149,6 +149,7 @@ async fn demote(admin: Admin, Path(name): Path<String>) -> Answer<ReplicationInf
     let unused = groups::check_unused(site, &name).await?;
     let mut demoted = commit(&admin, &name, |view, batch| groups::demote(site, view, batch, &name, &unused)).await?;
     demoted.peer_role.take_if(|_| contact.is_err());
+    demoted.omissions = unused.omissions();
     Ok(demoted)
 }
 

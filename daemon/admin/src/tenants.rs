@@ -37,6 +37,10 @@ pub(crate) fn check_name(view: &MetaState, caller: &Caller, name: &str, source: 
         let message = format!("the names of tenant {tenant} must start with {tenant}_");
         return Err(ApiError::of_kind(FORBIDDEN, message, "add that prefix"));
     }
+    if [name].into_iter().chain(source).any(xsan_cluster::points::is_state_name) {
+        let message = "names such as guest-state-0123456789abcdef are reserved for the state of guests";
+        return Err(ApiError::new(ErrorKind::Invalid, message, "use another volume or name"));
+    }
     if source.is_some_and(|source| view.tenant_of(source) != view.tenant_of(name)) {
         guard::require(caller, Role::Admin, "move data to or from a tenant")?;
     }

@@ -179,10 +179,14 @@ impl PlanId {
     }
 
     /// The guest that this plan means by `name`. If that is undefined, a new one with its name and one of its volumes succeeds it.
-    pub fn guest(self, view: &MetaState, name: &str) -> Option<(GuestId, GuestRecord)> {
+    ///
+    /// A plan of release 0.3.0 and a promoted group are not bound yet. Their guest must have one of their `volumes`.
+    pub fn guest(self, view: &MetaState, name: &str, volumes: &BTreeSet<VolumeId>) -> Option<(GuestId, GuestRecord)> {
         let binding = view.record::<Binding>(None, &self.key()).ok().flatten().filter(|it| it.name == name);
         let Some((id, bound)) = binding.and_then(|it| Some((it.guest, GuestRecord::of(view, it.guest)?))) else {
-            return GuestRecord::find(view, name).ok();
+            let named = GuestRecord::all(view).filter(|(id, it)| it.name == name || *id == GuestId::of(name));
+            let own = named.filter(|(_, it)| it.parts.volumes(view).any(|volume| volumes.contains(&volume)));
+            return own.max_by_key(|(_, it)| it.is_defined());
         };
         let has_volume = |name: &String| bound.parts.disks.iter().any(|(_, other)| other == name);
         let succeeds = |(_, it): &(GuestId, GuestRecord)| it.parts.disks.iter().any(|(_, name)| has_volume(name));
@@ -231,7 +235,8 @@ impl RestoredFrom {
 /// The volumes that have a label, except those that cannot be in a recovery point yet.
 pub fn labeled<'a>(view: &'a MetaState, label: &'a str) -> impl Iterator<Item = VolumeId> + 'a {
     let has_label = move |it: &VolumeId| xsan_api::Labels::from(view.labels(*it, None)).matches(label);
-    view.volume_names.values().copied().filter(has_label).filter(|it| view.incomplete(*it).is_none())
+    let is_usable = move |it: &VolumeId| view.incomplete(*it).is_none() && !crate::points::is_state_volume(view, *it);
+    view.volume_names.values().copied().filter(has_label).filter(is_usable)
 }
 
 #[cfg(test)]

@@ -108,6 +108,11 @@ impl Point {
         self.volumes.values().any(|root| *root == 0)
     }
 
+    /// Whether it lacks nothing, and has nothing suspect.
+    pub fn is_complete(&self) -> bool {
+        self.omissions.is_empty() && self.suspect.is_empty()
+    }
+
     /// Its snapshot of a volume, unless that was deleted.
     pub fn snapshot<'a>(&self, view: &'a MetaState, volume: VolumeId) -> Option<&'a Snapshot> {
         let (pin, record) = view.snapshot_named(volume, &self.name)?;
@@ -201,7 +206,15 @@ pub fn state_volume_name(owner: u64) -> String {
     format!("guest-state-{owner:016x}")
 }
 
-/// That volume, if it exists.
+/// Whether a name is reserved for state volumes.
+pub fn is_state_name(name: &str) -> bool {
+    name.rsplit('-')
+        .next()
+        .and_then(|id| u64::from_str_radix(id, 16).ok())
+        .is_some_and(|id| state_volume_name(id) == name)
+}
+
+/// The state volume of a guest or a group, if it exists.
 pub fn state_volume(view: &MetaState, owner: u64) -> Option<&Volume> {
     view.volume_named(&state_volume_name(owner)).filter(|volume| is_state_volume(view, volume.id))
 }

@@ -21,10 +21,7 @@ impl AllGuests {
 
     /// The guests that it selects and that no group has. One whose volumes are all in other groups needs none.
     pub fn waiting(&self, view: &MetaState) -> Vec<(GuestId, GuestRecord)> {
-        let guest_of = |(_, group): (&str, Group)| match &group.settings.selection {
-            Selection::Guest(name) => Some(PlanId::Group(group.id).guest(view, name)?.0),
-            _ => None,
-        };
+        let guest_of = |(_, group): (&str, Group)| Some(group.guest(view)?.0);
         let mut guests = Vec::from_iter(GuestRecord::all_but(view, &self.excluded));
         guests.retain(|(_, guest)| guest.parts.volumes(view).any(|volume| is_free(view, "", volume)));
         let grouped = if guests.is_empty() { BTreeSet::new() } else { Group::all(view).filter_map(guest_of).collect() };

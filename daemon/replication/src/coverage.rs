@@ -4,7 +4,7 @@ use crate::records::{AllGuests, Group, Named, Peer, Selection};
 use raft_meta::MetaState;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::PointKind;
-use xsan_cluster::guests::{GuestId, PlanId};
+use xsan_cluster::guests::GuestId;
 use xsan_cluster::points::{Doubt, Evidence, Point, is_state_volume};
 use xsan_types::VolumeId;
 
@@ -47,7 +47,7 @@ pub fn evidence(view: &MetaState, now_millis: u64) -> Vec<Evidence> {
     let mut all = Vec::new();
     for (name, group) in Group::all(view).filter(|(_, group)| !group.role.is_replica()) {
         let (guest, volumes) = match &group.settings.selection {
-            Selection::Guest(guest) => (PlanId::Group(group.id).guest(view, guest).map(|(id, _)| id), BTreeSet::new()),
+            Selection::Guest(_) => (group.guest(view).map(|(id, _)| id), BTreeSet::new()),
             _ => (None, group.selected().map(|(_, volume)| volume).collect()),
         };
         let point = point(view, &group, guest);
@@ -89,6 +89,7 @@ fn point(view: &MetaState, group: &Group, guest: Option<GuestId>) -> Option<Poin
     Some(Point {
         created_millis,
         volumes: with(&[Covered::Whole, Covered::Suspect]).map(|volume| (volume, 0)).collect(),
+        disks: coverage.volumes.keys().map(|volume| (String::new(), *volume)).collect(),
         suspect: with(&[Covered::Suspect]).collect(),
         has_definition: guest.is_some() && described.guest == guest,
         has_firmware: has_state && described.has_firmware,

@@ -181,6 +181,13 @@ pub async fn refresh(site: &Site, name: &str) -> Result<Result<()>> {
 #[derive(Default)]
 pub struct Unused(Option<Selected>, BTreeMap<VolumeId, u64>);
 
+impl Unused {
+    /// Why the last point will lack something of its guest, or have an outdated version of it.
+    pub fn omissions(self) -> Vec<String> {
+        self.0.map_or_default(|selected| selected.description.omissions)
+    }
+}
+
 /// Checks that no client has a volume of a group.
 pub async fn check_unused(site: &Site, name: &str) -> Result<Unused> {
     let group = Group::find(&site.member().view(), name)?;

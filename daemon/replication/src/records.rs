@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use xsan_api::ReplicationRole;
+use xsan_cluster::guests::{GuestId, GuestRecord, PlanId};
 use xsan_types::{ErrorKind, NodeId, PoolId, VolumeId};
 use xsan_wire::site::Fingerprint;
 
@@ -280,7 +281,7 @@ pub(crate) struct Marks {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Description {
     /// The guest whose definition of that instant it has.
-    pub guest: Option<xsan_cluster::guests::GuestId>,
+    pub guest: Option<GuestId>,
     pub has_firmware: bool,
     pub has_tpm: bool,
     /// Why it lacks something.
@@ -380,6 +381,12 @@ impl Settings {
 }
 
 impl Group {
+    /// The guest that it selects at this site.
+    pub fn guest(&self, view: &MetaState) -> Option<(GuestId, GuestRecord)> {
+        let Selection::Guest(name) = &self.settings.selection else { return None };
+        PlanId::Group(self.id).guest(view, name, &self.selected().map(|(_, volume)| volume).collect())
+    }
+
     pub fn new(id: u64, peer: &str, role: Role, settings: Settings, now_millis: u64) -> Self {
         Self {
             id,

@@ -172,6 +172,7 @@ pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64)
         label,
         guest,
         skipped_disks: Vec::new(),
+        omissions: Vec::new(),
         every_seconds: group.settings.every_seconds,
         warn_seconds: group.settings.warn_after_seconds(),
         keep_days: group.keep_days,

@@ -57,7 +57,10 @@ impl Selected {
         let created = group.volumes.iter().find_map(|volume| Some(pin(*volume)?.1.snapshot.as_ref()?.created_millis));
         let guest = cut.and_then(|cut| cut.guest.as_ref());
         let faults = match guest {
-            Some(guest) => guest.unread.iter().map(|text| format!("XSAN could not read {text}")).collect(),
+            Some(guest) => {
+                let unread = guest.unread.iter().map(|text| format!("XSAN could not read {text}"));
+                unread.chain(guest.naming_fault().map(|fault| fault.message)).collect()
+            }
             None => Vec::from_iter(cut.and_then(|cut| Some(cut.fault.as_ref()?.message.clone()))),
         };
         let with_files = guest.filter(|guest| guest.unread.is_empty());
@@ -88,7 +91,7 @@ impl Scheduler {
     /// There is no quorum.
     pub async fn select(&self, subject: &Subject, plan: Option<(PlanId, &str)>) -> Result<Selected, ApiError> {
         let resolve = |view: &MetaState| match plan {
-            Some((plan, name)) => plan.guest(view, name),
+            Some((plan, name)) => plan.guest(view, name, &subject.listed),
             None => subject.id().and_then(|id| Some((id, GuestRecord::of(view, id)?))),
         };
         let mut selected = Selected { freeze: subject.freeze, ..Selected::default() };
@@ -158,8 +161,12 @@ impl Scheduler {
         let name = &found.guest.name;
         if consistency == Consistency::ShutOff || !found.guest.is_active && consistency == Consistency::Crash {
             let (in_use, view) = (self.in_use(found).await?, self.member.view());
-            // A shared volume may be in use by another guest.
-            if in_use.iter().any(|volume| is_strict || !view.is_shared(*volume)) {
+            // A shared volume, a backing volume or a medium may be in use by another guest.
+            let is_of_other = |volume: &VolumeId| {
+                let mut others = GuestRecord::all(&view).filter(|(id, it)| *id != found.id && it.is_defined());
+                view.is_shared(*volume) || others.any(|(_, other)| other.parts.volumes(&view).any(|it| it == *volume))
+            };
+            if in_use.iter().any(|volume| is_strict && view.is_shared(*volume) || !is_of_other(volume)) {
                 return Err(runs_elsewhere(name));
             }
             consistency = if in_use.is_empty() { consistency } else { Consistency::Crash };

@@ -10,6 +10,7 @@ use xsan_backup::Consistency;
 use xsan_backup_client::freeze::Freezer;
 use xsan_backup_client::{Guest, guests_stamp, list_guests, snapshot_guest};
 use xsan_cluster::backup_guests::ScheduledGuest;
+use xsan_cluster::points::is_state_name;
 use xsan_env::runtime::BoxFuture;
 
 /// A status, and the metadata from before it was computed.
@@ -20,7 +21,9 @@ impl SystemRunner {
     async fn status(&self, view: Arc<MetaState>) -> Result<Arc<ClusterStatus>, ApiError> {
         let mut known = self.status.lock().await;
         let is_same = |old: &MetaState| {
-            old.epoch == view.epoch && old.volume_names == view.volume_names && old.addresses == view.addresses
+            let [before, now] =
+                [old, &*view].map(|it| it.volume_names.iter().filter(|it| !is_state_name(it.0.as_str())));
+            old.epoch == view.epoch && old.addresses == view.addresses && before.eq(now)
         };
         if let Some((_, status)) = known.as_ref().filter(|(old, _)| is_same(old)) {
             return Ok(Arc::clone(status));

@@ -148,7 +148,11 @@ impl Scheduler {
         let (points, rule) = (series(view, owner, Some(schedule.id)), xsan_control::backups::rule(view, schedule));
         let expired = match &points[..] {
             // Identical points would displace older ones that differ, and a stopped guest would lose its history.
-            [.., middle, newest] if middle.1.is_repeat && newest.1.is_repeat => vec![middle],
+            [.., middle, newest]
+                if middle.1.is_repeat && newest.1.is_repeat && middle.1.omissions == newest.1.omissions =>
+            {
+                vec![middle]
+            }
             _ => garbage::expired(view, &points, (&rule, &Zone::of_backups(view, schedule.id), &self.member.time())),
         };
         for (key, _) in expired {

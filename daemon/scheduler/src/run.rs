@@ -147,6 +147,11 @@ impl Run<'_> {
     /// Creates the point of one subject, and notes in `series` what it has found.
     async fn serve(&mut self, subject: &Subject, series: &mut GuestRun) -> Result<(), ApiError> {
         let Attempt { member, schedule, scheduler, .. } = self.attempt;
+        // Reading a guest is slow, and its record usually shows whether it must wait.
+        series.is_deferred = !self.taken.is_disjoint(&subject.volumes(&member.view()));
+        if series.is_deferred {
+            return Ok(());
+        }
         let selected = self.select(subject).await?;
         let record = selected.record.as_ref().map(|(_, record)| record);
         series.node = record.map_or(series.node, |record| record.node);

@@ -4,6 +4,7 @@ use crate::attempt::describe;
 use crate::guests::{Detail, no_response};
 use crate::scheduler::Scheduler;
 use futures::future::join_all;
+use raft_meta::format::GUESTS_SINCE;
 use raft_meta::{MetaError, MetaState, Transaction};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -226,8 +227,14 @@ impl Scheduler {
     pub(crate) async fn read_guest(&self, node: NodeId, name: &str, detail: Detail) -> Result<Guest, ApiError> {
         for _ in 0..TRIES {
             let before = self.member.newest_view().await?;
-            let read = self.describe_on(node, name, detail).await;
+            let mut read = self.describe_on(node, name, detail).await;
             let id = read.as_ref().ok().map(id_of);
+            let record = id.and_then(|id| GuestRecord::of(&before, id));
+            if let (Ok(guest), Detail::WithFiles, Some(GuestRecord { has_run: true, .. })) =
+                (&mut read, detail, &record)
+            {
+                guest.expect_files();
+            }
             if let Some((id, guest)) = id.zip(read.as_ref().ok()) {
                 match self.note(&before, node, id, Some(guest)).await {
                     noted if is_overtaken(&noted) => continue,
@@ -238,7 +245,8 @@ impl Scheduler {
             let is_stale =
                 |(other, it): (GuestId, GuestRecord)| it.name == name && is_on(&it, node) && Some(other) != id;
             let is_known = read.as_ref().err().is_none_or(|error| error.error_kind() == ErrorKind::NotFound);
-            if is_known && GuestRecord::all(&before).any(is_stale) {
+            let is_expected = record.is_some_and(|it| it.name == name && is_on(&it, node));
+            if is_known && !is_expected && GuestRecord::all(&before).any(is_stale) {
                 self.scan(node).await?;
             }
             return read;
@@ -246,10 +254,10 @@ impl Scheduler {
         Err(ClusterError::from(MetaError::RecordChanged).into())
     }
 
-    /// Asks all online hosts, because a guest can be defined on several. Returns one that they have found.
-    async fn search(&self, name: &str) -> Result<GuestId, ApiError> {
+    /// Asks these hosts, because a guest can be defined on several. Returns one that they have found.
+    async fn search(&self, name: &str, hosts: Vec<NodeId>) -> Result<GuestId, ApiError> {
         let ask = |node| async move { (node, self.read_guest(node, name, Detail::Any).await) };
-        let (responses, view) = (join_all(self.hosts().into_iter().map(ask)).await, self.member.view());
+        let (responses, view) = (join_all(hosts.into_iter().map(ask)).await, self.member.view());
         responses.iter().find_map(|(_, read)| read.as_ref().ok().map(id_of)).ok_or_else(|| {
             let reason = |(node, read): &(_, Result<_, ApiError>)| {
                 Some(format!("{}: {}", node_name(&view, *node), read.as_ref().err()?.message))
@@ -268,7 +276,7 @@ impl Scheduler {
     /// No host has ever had it, or the name is ambiguous.
     pub async fn guest_named(&self, name: &str) -> Result<(GuestId, GuestRecord), ApiError> {
         self.runner()?;
-        let searched = self.search(name).await;
+        let searched = self.search(name, self.hosts()).await;
         let view = self.member.newest_view().await?;
         match GuestRecord::find(&view, name) {
             Err(error) if error.error_kind() == ErrorKind::NotFound => {
@@ -293,15 +301,30 @@ impl Scheduler {
                 resolve(&*self.member.newest_view().await?).filter(|(_, it)| it.state != GuestState::Undefined);
             let Some((id, GuestRecord { node, name, others, .. })) = current else { return Ok(None) };
             let guest = self.read_guest(node, &name, Detail::WithFiles).await?;
-            Ok::<_, ApiError>((id_of(&guest) == id).then_some((Found { id, node, guest }, others.is_empty())))
+            Ok::<_, ApiError>((id_of(&guest) == id).then_some((Found { id, node, guest }, others)))
         };
-        if let Ok(Some((found, is_alone))) = Box::pin(read()).await
-            && (found.guest.is_active && !found.guest.is_paused || is_alone && self.in_use(&found).await?.is_empty())
-        {
-            return Ok(found);
+        let mut hosts = self.hosts();
+        if let Ok(Some((found, others))) = Box::pin(read()).await {
+            let runs = found.guest.is_active && !found.guest.is_paused;
+            if runs || self.in_use(&found).await?.is_empty() {
+                hosts.retain(|node| !runs && others.contains_key(node));
+            }
+            if hosts.is_empty() {
+                return Ok(found);
+            }
         }
-        let name = resolve(&*self.member.newest_view().await?).map_or_else(|| name.to_owned(), |(_, it)| it.name);
-        let searched = self.search(&name).await;
+        let view = self.member.newest_view().await?;
+        let record = resolve(&view).map(|(_, record)| record);
+        let name = record.as_ref().map_or(name, |it| &it.name).to_owned();
+        // Every host has a watcher, which would have found it by now.
+        let age =
+            |it: &GuestRecord| Duration::from_millis(self.member.time().millis.saturating_sub(it.undefined_millis));
+        if view.version() >= GUESTS_SINCE && record.is_some_and(|it| !it.is_defined() && age(&it) > CURRENT_FOR) {
+            let text = format!("no host defines guest {name}");
+            return Err(ApiError::new(ErrorKind::NotFound, text, "`xsan virt list` shows the guests"));
+        }
+        drop(view);
+        let searched = self.search(&name, hosts).await;
         let found = Box::pin(read()).await?.map(|(found, _)| found);
         found.ok_or_else(|| {
             let text = format!("guest {name} is no longer defined, and another guest has its name");

@@ -82,6 +82,16 @@ fn a_guest_is_protected_only_while_its_newest_backup_has_all_that_it_uses() {
     assert_eq!(protection(&site, "shop").0, "partial");
     site.ok(run);
 
+    // A guest that has run must have its files.
+    site.write("shop.runs", "");
+    site.ok(run);
+    site.remove("shop.runs");
+    site.remove(NVRAM);
+    assert_ne!(site.run(run).code, 0);
+    assert_eq!(protection(&site, "shop").0, "partial");
+    fill(&site, &[], 2);
+    site.ok(run);
+
     site.write("shop.broken", "");
     assert_eq!(protection(&site, "shop").0, "unknown");
     site.remove("shop.broken");
@@ -118,6 +128,9 @@ fn a_guest_returns_to_a_point_in_place_with_its_definition_and_files() {
     assert!(!site.ok("volume stat sys")["incomplete"].is_null(), "it cannot start between two instants");
     assert_ne!(site.run("virt delete-snapshot web before-rollback-1 --yes").code, 0);
     site.remove("refuses");
+    site.ok("virt rollback web before-rollback-1 --yes");
+    assert!(has_content(&site, "sys", 2) && site.read("web.xml") == second, "an interrupted rollback can be undone");
+    site.ok("virt delete-snapshot web before-rollback-1 --yes");
     assert_eq!(site.ok("virt rollback web one --yes")["before"], "before-rollback-1");
     assert!(has_content(&site, "sys", 1) && site.read("web.xml") == first);
     assert_eq!(site.ok("volume stat sys")["id"], id);
@@ -130,7 +143,7 @@ fn a_guest_returns_to_a_point_in_place_with_its_definition_and_files() {
     // Its state is hidden, and closed to clients.
     assert_eq!(site.ok("volume list").as_array().map(Vec::len), Some(2));
     let state = format!("guest-state-{}", site.ok("virt show web")["id"].as_str().expect("an ID"));
-    assert!(!io(&site, &state, "read 0 4k"));
+    assert!(!io(&site, &state, "read 0 4k") && site.run(&format!("volume rename {state} mine")).code != 0);
     assert!(site.ok("virt definition web")["definition"] == second && !site.run("status").stdout.contains("hunter2"));
 }
 
@@ -223,7 +236,7 @@ fn all_guests_fail_over_with_their_files_and_an_undeleted_disk_returns() {
 
     east.ok("volume delete data --yes --with-snapshots");
     assert_eq!(protection(&east, "web").0, "partial");
-    east.ok("volume undelete data");
+    east.ok("volume restore data");
     becomes("protected");
 
     fill(&east, &["sys", "data"], 2);

@@ -42,7 +42,7 @@ same quantity, so sums over all hosts are correct. A metric whose value is unkno
 /// The sections of the metrics page: heading, the host that reports the metrics, and whether a metric belongs to the section.
 /// The first section that matches counts.
 type Section = (&'static str, &'static str, fn(&str, &str) -> bool);
-const SECTIONS: [Section; 12] = [
+const SECTIONS: [Section; 13] = [
     ("Health", "The metadata leader reports this metric. Without quorum, every host reports it.", |name, _| {
         name.starts_with("xsan_health_")
     }),
@@ -59,6 +59,7 @@ const SECTIONS: [Section; 12] = [
     ("Replication", "The metadata leader of each site reports these metrics.", |name, _| {
         name.starts_with("xsan_replication_")
     }),
+    ("Guests", "The metadata leader reports these metrics.", |name, _| name.starts_with("xsan_guest_")),
     ("Devices", "Each host reports its own devices.", |name, _| name.starts_with("xsan_device_")),
     ("Capacity and reservations", "The metadata leader reports these metrics.", |name, kind| {
         kind == "gauge" && ["xsan_volume_", "xsan_pool_", "xsan_reserv"].iter().any(|prefix| name.starts_with(prefix))
@@ -177,6 +178,19 @@ fn metrics_of_replication() -> BTreeMap<String, Metric> {
     metrics
 }
 
+/// They need a hypervisor.
+fn metrics_of_guests() -> BTreeMap<String, Metric> {
+    let site = crate::all_guests::Site::with_libvirt_in(&["--nodes", "1"]);
+    site.define("web", &["sys"], "", "");
+    site.ok("backup schedule set all --all-guests --to nas --every 1d");
+    eventually("a recovery point", || {
+        let mut metrics = scrape(&site.cluster.dir());
+        metrics.retain(|name, _| name.starts_with("xsan_guest_"));
+        let seen = format!("{:?}", metrics.keys());
+        metrics.contains_key("xsan_guest_last_point_timestamp_seconds").then_some(metrics).ok_or(seen)
+    })
+}
+
 fn scrape(dir: &std::path::Path) -> BTreeMap<String, Metric> {
     let mut socket = UnixStream::connect(dir.join("admin.sock")).expect("the admin socket");
     socket.write_all(b"GET /metrics HTTP/1.1\r\nhost: xsan\r\nconnection: close\r\n\r\n").expect("a request");
@@ -201,7 +215,7 @@ fn scrape(dir: &std::path::Path) -> BTreeMap<String, Metric> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_of_metrics_is_current() {
-    let of_replication = metrics_of_replication();
+    let of_others = BTreeMap::from_iter(metrics_of_replication().into_iter().chain(metrics_of_guests()));
     // A quota, a bucket, a backup schedule, a guest and a health problem make the daemon report all of its metrics.
     let mut cluster = Cluster::new(&["--device-size", "1GiB", "--nodes", "1"]);
     cluster.start();
@@ -221,7 +235,7 @@ async fn the_page_of_metrics_is_current() {
     let mut metrics = BTreeMap::new();
     eventually("every metric is reported", || {
         metrics = scrape(&cluster.dir());
-        metrics.extend(of_replication.clone());
+        metrics.extend(of_others.clone());
         // The counters of a pool, and those of its bucket, are registered all at once.
         let mut expected = in_source.iter().chain(&["xsan_pool_reads_total", "xsan_tier_puts_total"]);
         expected.find(|name| !metrics.contains_key(**name)).map_or(Ok(()), |name| Err(format!("{name} is missing")))

@@ -35,14 +35,21 @@ fn marked(view: &MetaState, id: GuestId) -> BTreeMap<VolumeId, u64> {
     own.filter(|(volume, _)| !view.is_trashed(**volume)).map(|(volume, mark)| (*volume, mark.token)).collect()
 }
 
-fn unfinished(guest: &GuestRecord) -> ClusterError {
-    let advice = format!("repeat it, or undo it with `{}`", command!("virt rollback {} before-rollback-N", guest.name));
+/// The point that undoes the last rollback of a guest.
+fn undoing(view: &MetaState, id: GuestId) -> Option<Point> {
+    points_of(view, id).map(|(_, point)| point).filter(|point| point.name.starts_with(BEFORE)).last()
+}
+
+fn unfinished(view: &MetaState, (id, guest): &Guest) -> ClusterError {
+    let undo =
+        |point: Point| format!(", or undo it with `{}`", command!("virt rollback {} {}", guest.name, point.name));
+    let advice = format!("repeat it{}", undoing(view, *id).map_or_default(undo));
     refused(ErrorKind::Invalid, format!("a rollback of guest {} has not finished", guest.name), advice)
 }
 
 /// An unfinished rollback may need any point of its guest.
-pub(super) fn refuse_during(view: &MetaState, (id, guest): &Guest) -> Result<(), ClusterError> {
-    marked(view, *id).is_empty().ok_or_else(|| unfinished(guest))
+pub(super) fn refuse_during(view: &MetaState, guest: &Guest) -> Result<(), ClusterError> {
+    marked(view, guest.0).is_empty().ok_or_else(|| unfinished(view, guest))
 }
 
 fn mark(volume: VolumeId, token: u64, replaces: Option<u64>) -> IncompleteCommand {
@@ -101,7 +108,16 @@ async fn keep_and_mark(
             && selected.volumes.iter().all(|it| view.snapshot_named(*it, name).is_none())
     };
     let name = (1..).map(|number| format!("{BEFORE}{number}")).find(is_free);
-    let (before, _) = scheduler.create_point(*id, &selected, Author::User(name.as_deref())).await?;
+    let (before, fault) = scheduler.create_point(*id, &selected, Author::User(name.as_deref())).await?;
+    // The rollback would overwrite the only copy of the guest's state.
+    if let Some(fault) = fault.filter(|_| selected.found.is_some() && !before.has_definition) {
+        let view = admin.current_view().await;
+        if let Some((key, _)) = points_of(&view, *id).find(|(_, point)| point.name == before.name) {
+            scheduler.delete_point(&key).await?;
+        }
+        let message = format!("the present state of the guest cannot be kept: {}", fault.message);
+        return Err(xsan_api::ApiError { message, ..fault }.into());
+    }
     admin.cluster.propose(batch.into()).await?;
     Ok(before)
 }
@@ -136,13 +152,14 @@ async fn roll_back(admin: &Admin, name: &str, request: BeginRollback) -> Result<
     let before = if known.is_empty() {
         keep_and_mark(admin, &guest, &volumes, token).await?
     } else {
-        let before = points_of(&view, id).filter(|(_, point)| point.name.starts_with(BEFORE)).last();
-        let before =
-            before.filter(|_| volumes.iter().all(|it| known.contains_key(it))).ok_or_else(|| unfinished(&guest.1))?;
+        let before = undoing(&view, id).ok_or_else(|| unfinished(&view, &guest))?;
+        // An undo leaves the volumes alone that the interrupted rollback has not touched.
+        volumes.retain(|it| known.contains_key(it) || target.as_ref().is_none_or(|point| point.name != before.name));
+        volumes.iter().all(|it| known.contains_key(it)).ok_or_else(|| unfinished(&view, &guest))?;
         let marks = known.iter().map(|(volume, old)| mark(*volume, token, Some(*old)).into());
         admin.cluster.propose(Batch::from_iter(marks).into()).await?;
         volumes.extend(known.keys());
-        before.1
+        before
     };
     for volume in volumes {
         // What an interrupted rollback has changed, and this one does not set, returns to its previous content.

@@ -56,7 +56,7 @@ pub fn of(view: &MetaState, schedule: &BackupSchedule) -> Vec<Subject> {
         subject.listed.extend(labeled(view, &label));
     }
     if let Ok(Some(ScheduledGuest { domain, freeze })) = ScheduledGuest::of(view, schedule.id) {
-        subject.guest = PlanId::Schedule(schedule.id).guest(view, &domain);
+        subject.guest = PlanId::Schedule(schedule.id).guest(view, &domain, &subject.listed);
         (subject.name, subject.freeze) = (subject.guest.as_ref().map_or(domain, |(_, it)| it.name.clone()), freeze);
     }
     vec![subject]

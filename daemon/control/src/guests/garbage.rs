@@ -16,13 +16,16 @@ const PENDING_MILLIS_MAX: u64 = 3_600_000;
 /// An undefined guest is remembered for this long, because it may be restored.
 const UNDEFINED_MILLIS_MAX: u64 = 7 * 86_400_000;
 
-/// Deletes a point with its snapshots; `None` while one of them is locked or mapped.
+/// Deletes a point with its snapshots; `None` while one of them is locked or mapped, or a rollback may need it.
 pub fn deletion(view: &MetaState, key: &PointKey, point: &Point, now_millis: u64) -> Option<Command> {
     let (mut batch, mut records) = (Batch::default(), Transaction::default());
     for &volume in point.volumes.keys() {
         let Some(snapshot) = point.snapshot(view, volume) else { continue };
         let (name, (pin, _)) = (&snapshot.name, view.snapshot_named(volume, &point.name)?);
         if snapshot.locked_until_millis > now_millis || snapshot_device(view, volume, Some(name.as_str())).is_some() {
+            return None;
+        }
+        if view.incomplete(volume).is_some_and(|mark| mark.operation == xsan_api::GUEST_ROLLBACK) {
             return None;
         }
         let pin = PinId { volume, root: pin.segment.number };
@@ -45,7 +48,7 @@ pub fn expired<'a>(
         let counted = created().filter(|(_, point)| is_counted(point));
         kept_at(time, zone, rule, &Vec::from_iter(counted.map(|(key, point)| (point.created_millis, key))))
     };
-    let kept = &kept(&|_| true) | &kept(&|point| point.remaining(view).omissions.is_empty());
+    let kept = &kept(&|_| true) | &kept(&|point| point.remaining(view).is_complete());
     created().filter(|(key, _)| !kept.contains(key)).collect()
 }
 

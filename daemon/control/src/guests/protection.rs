@@ -23,10 +23,13 @@ pub(super) struct Gap {
 pub(super) fn gaps(view: &MetaState, guest: &GuestRecord, point: &Point) -> Vec<Gap> {
     let (mut gaps, parts) = (Vec::new(), &guest.parts);
     let mut add = |is_new: bool, text: String| gaps.push(Gap { text, is_new: is_new && point.omissions.is_empty() });
+    // A restored definition has only the disks of its time.
+    let has =
+        |id| point.volumes.contains_key(&id) && (!point.has_definition || point.disks.iter().any(|it| it.1 == id));
     for (target, name) in &parts.disks {
         match view.volume_named(name).map(|volume| volume.id) {
             None => add(false, format!("disk {target} needs volume {name}, which was renamed or deleted")),
-            Some(id) if !point.volumes.contains_key(&id) => match skip_reason(view, id) {
+            Some(id) if !has(id) => match skip_reason(view, id) {
                 Some(reason) => add(false, format!("disk {target} is missing, because volume {name} is {reason}")),
                 None => add(true, format!("disk {target} (volume {name}) is missing")),
             },
@@ -60,8 +63,11 @@ pub(super) fn gaps(view: &MetaState, guest: &GuestRecord, point: &Point) -> Vec<
 }
 
 /// What a plan has of a guest, and whether its next run will close all gaps.
-pub(super) fn coverage(view: &MetaState, guest: &GuestRecord, evidence: &Evidence) -> (Coverage, bool) {
-    let Evidence { kind, plan, place, point, late_seconds, is_working, .. } = evidence.clone();
+pub(super) fn coverage(view: &MetaState, id: GuestId, guest: &GuestRecord, evidence: &Evidence) -> (Coverage, bool) {
+    let Evidence { kind, plan, place, mut point, late_seconds, is_working, .. } = evidence.clone();
+    if let Some(of_other) = point.as_mut().filter(|_| evidence.guest != Some(id)) {
+        (of_other.has_definition, of_other.has_firmware, of_other.has_tpm) = (false, false, false);
+    }
     let gap = |text: &str, is_new| vec![Gap { text: text.to_owned(), is_new }];
     let (protection, gaps) = match point.as_ref().map(|point| (point, &point.doubt)) {
         None => (Protection::Unprotected, gap("there is no recovery point yet", true)),
@@ -137,7 +143,7 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) 
         }
         let (mut plans, mut lasting, mut is_waiting) = (Vec::new(), Vec::new(), false);
         for one in found.into_iter().map(|at| &evidence[*at]) {
-            let (coverage, is_passing) = coverage(view, &guest, one);
+            let (coverage, is_passing) = coverage(view, id, &guest, one);
             // A plan of volumes and a manual snapshot promise nothing about the rest of a guest.
             if one.guest == Some(id) && !one.plan.is_empty() && guest.is_defined() && !coverage.gaps.is_empty() {
                 is_waiting |= is_passing;

@@ -73,11 +73,13 @@ fn a_plan_keeps_its_guest_and_accepts_only_a_successor_with_one_of_its_volumes()
     view.apply(&records.into()).unwrap();
     store(&mut view, 1, &GuestRecord { name: "shop".into(), ..first.clone() });
     store(&mut view, 2, &other);
-    assert_eq!(plan.guest(&view, "web").unwrap().0, GuestId(1));
+    assert_eq!(plan.guest(&view, "web", &[].into()).unwrap().0, GuestId(1));
     store(&mut view, 1, &gone(first.clone(), NodeId(1), 1));
-    assert_eq!(plan.guest(&view, "web").unwrap().0, GuestId(1));
+    assert_eq!(plan.guest(&view, "web", &[].into()).unwrap().0, GuestId(1));
+    let unbound = |volume| PlanId::Group(2).guest(&view, "web", &[VolumeId(volume)].into()).map(|(id, _)| id.0);
+    assert_eq!([1, 2, 3].map(unbound), [Some(1), Some(2), None], "a namesake is not adopted");
     store(&mut view, 2, &first);
-    assert_eq!(plan.guest(&view, "web").unwrap().0, GuestId(2));
+    assert_eq!(plan.guest(&view, "web", &[].into()).unwrap().0, GuestId(2));
 
     store(&mut view, 3, &gone(other, NodeId(1), 1));
     assert!(garbage::unneeded(&view, DAY).is_empty());
@@ -91,21 +93,24 @@ fn each_part_that_a_point_lacks_is_a_gap() {
     let mut guest = seen(&view, None, NodeId(1), sighting(Running, "a"));
     (guest.parts.has_firmware, guest.parts.has_tpm) = (true, true);
     let (volumes, one) = ([(VolumeId(1), 1)].into(), [VolumeId(1)].into());
-    let point = Point { volumes, has_definition: true, has_firmware: true, has_tpm: true, ..Point::default() };
-    let state = |guest: &GuestRecord, point: Point, late_seconds| {
+    let disks = vec![("vda".into(), VolumeId(1))];
+    let point = Point { volumes, disks, has_definition: true, has_firmware: true, has_tpm: true, ..Point::default() };
+    let state_of = |id, guest: &GuestRecord, point: Point, late_seconds| {
         let (kind, plan, volumes) = (PointKind::Backup, String::new(), [].into());
         let evidence = Evidence {
             kind,
             plan,
             place: None,
-            guest: None,
+            guest: Some(GuestId(1)),
             volumes,
             point: Some(point),
             late_seconds,
             is_working: true,
         };
-        coverage(&view, guest, &evidence).0.protection
+        coverage(&view, GuestId(id), guest, &evidence).0.protection
     };
+    let state = |guest: &GuestRecord, point: Point, late_seconds| state_of(1, guest, point, late_seconds);
+    assert_eq!(state_of(2, &guest, point.clone(), None), Protection::Partial, "the state of another guest");
     assert_eq!(
         [None, Some(1)].map(|late| state(&guest, point.clone(), late)),
         [Protection::Protected, Protection::Late]
@@ -116,6 +121,7 @@ fn each_part_that_a_point_lacks_is_a_gap() {
     );
     for lacking in [
         Point { volumes: [(VolumeId(2), 1)].into(), ..point.clone() },
+        Point { disks: Vec::new(), ..point.clone() },
         Point { suspect: one, ..point.clone() },
         Point { has_definition: false, ..point.clone() },
         Point { has_firmware: false, ..point.clone() },

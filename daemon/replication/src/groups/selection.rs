@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use xsan_api::command;
 use xsan_cluster::ClusterError;
 use xsan_cluster::guests::{GuestRecord, PlanId, labeled, successor};
-use xsan_cluster::points::state_volume;
+use xsan_cluster::points::{is_state_volume, state_volume};
 use xsan_env::Env;
 use xsan_scheduler::Found;
 use xsan_types::VolumeId;
@@ -48,7 +48,7 @@ pub(crate) async fn select(site: &Site, name: &str, group: &Group) -> Result<Sel
         }
         Selection::Label(label) => Ok(Selected::labeled(&view, name, label)),
         Selection::Guest(guest) => {
-            let resolve = |view: &MetaState| PlanId::Group(group.id).guest(view, guest);
+            let resolve = |view: &MetaState| group.guest(view);
             let why = match Box::pin(site.scheduler.observe(guest, resolve)).await {
                 // Its definition and its files here are from before the other site took over.
                 Ok(found) if group.marks.awaits_guest && !found.guest.is_active => {
@@ -87,8 +87,8 @@ impl Selected {
     }
 
     pub(super) fn named<'a>(view: &MetaState, names: impl Iterator<Item = &'a String>) -> Result<Self> {
-        let find =
-            |name: &String| view.volume_named(name).map(|it| it.id).ok_or_else(|| ClusterError::NoVolume(name.clone()));
+        let id = |name: &String| view.volume_named(name).map(|it| it.id).filter(|it| !is_state_volume(view, *it));
+        let find = |name: &String| id(name).ok_or_else(|| ClusterError::NoVolume(name.clone()));
         names.map(find).collect::<Result<Vec<_>>>().map(Self::of)
     }
 
@@ -132,8 +132,12 @@ impl Selected {
             return Ok(self);
         }
         let previous = group.points.last().map(|point| point.name(&view));
+        let is_member = |volume: &VolumeId| group.selected().any(|(_, member)| member == *volume);
+        let known = state_volume(&view, group.id).map(|volume| volume.id).filter(is_member);
         let kept = match guest.file_fault() {
-            _ if group.marks.report.is_none() => Err("both sites need release 0.4.0 for the guest's files".to_owned()),
+            _ if known.is_none() && group.marks.report.is_none() => {
+                Err("both sites need release 0.4.0 for the guest's files".to_owned())
+            }
             _ if self.volumes.len() >= VOLUMES_MAX => {
                 Err("the group has too many volumes for the guest's files".to_owned())
             }
@@ -142,7 +146,6 @@ impl Selected {
                 site.scheduler.keep_state(group.id, guest, previous.as_deref()).await.map_err(|error| error.message)
             }
         };
-        let is_member = |volume: &VolumeId| group.selected().any(|(_, member)| member == *volume);
         match kept {
             Ok(volume) => {
                 (self.description.has_firmware, self.description.has_tpm) = (guest.has_firmware(), guest.has_tpm);
@@ -150,7 +153,7 @@ impl Selected {
             }
             Err(why) => {
                 self.description.omissions.push(sanitized(&why));
-                self.volumes.extend(state_volume(&view, group.id).map(|volume| volume.id).filter(is_member));
+                self.volumes.extend(known);
             }
         }
         Ok(self)

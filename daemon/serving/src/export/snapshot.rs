@@ -33,7 +33,7 @@ fn key(volume: VolumeId, pin: u64) -> String {
 /// What a client may know of a snapshot before it opens it.
 pub fn snapshot_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
     let (volume, snapshot) = parts_of(name)?;
-    let volume = view.volume_named(volume)?.id;
+    let volume = view.volume_named(volume).filter(|it| !xsan_cluster::points::is_state_volume(view, it.id))?.id;
     let (pin, record) = view.snapshot_named(volume, snapshot)?;
     let names = view.snapshots_of(volume).map(|(_, _, known)| known.name.to_string());
     let others = names.filter(|name| name != snapshot).collect();

@@ -21,7 +21,7 @@ pub(in crate::commands) struct InPlace {
     backups: BTreeMap<String, Backup>,
 }
 
-/// The volume that takes the backup of a disk: its original, unless a restore or a failover has given the disk another one.
+/// The volume that takes the backup of a disk: its original, or if that is gone, the present volume of the disk.
 fn destination<'a>(
     status: &'a ClusterStatus,
     guest: &GuestInfo,
@@ -29,9 +29,8 @@ fn destination<'a>(
     backup: &Backup,
 ) -> Option<&'a VolumeInfo> {
     let is_original = |it: &&VolumeInfo| it.id == backup.volume.0 && backup.cluster.to_string() == status.cluster;
-    let original = status.volumes.iter().find(is_original);
     let of_target = |disk: &GuestDiskInfo| status.volume(&disk.volume).ok().filter(|_| disk.target == target);
-    original.filter(|it| guest.has_volume(&it.name)).or_else(|| guest.disks.iter().find_map(of_target)).or(original)
+    status.volumes.iter().find(is_original).or_else(|| guest.disks.iter().find_map(of_target))
 }
 
 impl InPlace {
@@ -65,6 +64,9 @@ impl InPlace {
             }
             if backups.insert(volume.name.clone(), backup.clone()).is_some_and(|other| other.id != backup.id) {
                 return Err(fault(&format!("would overwrite another disk in volume {}", volume.name)));
+            }
+            if volume.id != backup.volume.0 {
+                crate::output::remark(&format!("volume {} gets the backup of the former volume {name}", volume.name));
             }
             name.clone_from(&volume.name);
         }

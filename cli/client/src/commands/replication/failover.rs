@@ -101,6 +101,12 @@ pub(super) async fn test(
 pub(super) async fn demote(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
     let group = client.demote_group(name).await?;
     let peer = &group.peer;
+    for cause in &group.omissions {
+        let undo = command!("replication promote {}", name);
+        output::warning!(
+            "{peer} will not get all of the guest's present state: {cause}; `{undo}` here undoes the demotion"
+        );
+    }
     let text = match (group.role, group.peer_role) {
         (ReplicationRole::Replica, _) => format!("this site is a replica of group {name}, and follows {peer}"),
         (_, Some(ReplicationRole::Primary)) => {
