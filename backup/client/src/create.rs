@@ -1,6 +1,6 @@
 //! A backup on request: it locks the volumes, completes interrupted backups, and manages its own snapshots.
 
-use crate::os::BackupLock;
+use crate::os::HostLock;
 use crate::transfer::{Transfer, cluster_id};
 use crate::{Error, Location, Observer, Store, error, plain, short_id, snapshots};
 use xsan_api::client::Client;
@@ -83,7 +83,7 @@ pub(crate) struct Run<'a> {
     volumes: Vec<String>,
     /// The snapshots that earlier backups of these volumes to this place have created, oldest first.
     at_place: Vec<SnapshotInfo>,
-    _locks: Vec<BackupLock>,
+    _locks: Vec<HostLock>,
 }
 
 impl<'a> Run<'a> {
@@ -97,7 +97,7 @@ impl<'a> Run<'a> {
         let (cluster, mut volumes, mut locks) = (cluster_id(status)?, Vec::new(), Vec::new());
         for name in names {
             if !volumes.contains(name) {
-                locks.push(BackupLock::acquire(cluster, status.volume(name)?, &location.place)?);
+                locks.push(HostLock::of_backup(cluster, status.volume(name)?, &location.place)?);
                 volumes.push(name.clone());
             }
         }

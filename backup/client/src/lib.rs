@@ -34,7 +34,7 @@ pub use guest_backup::{GuestOptions, back_up_guest, list_guests, snapshot_guest}
 pub use guest_restore::{GuestRestore, GuestRestoreOptions, StoredGuest, adapt_definition};
 pub use locks::{lock_mode, lock_policy};
 pub use observer::Observer;
-pub use os::guests_stamp;
+pub use os::{HostLock, guests_stamp};
 pub use prune::{Candidate, Prune, PruneOptions, Retain, retained};
 pub use restore::Restore;
 pub use schedules::run_schedules;

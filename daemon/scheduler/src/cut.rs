@@ -176,7 +176,9 @@ impl Scheduler {
         let changed = || {
             ApiError::new(ErrorKind::Unavailable, format!("guest {name} was edited during its snapshots"), "try again")
         };
-        (guest.definition == found.guest.definition).ok_or_else(changed)?;
+        // A rollback may have changed only the files. A guest that keeps running changes them at any time.
+        let has_same_files = guest.files == found.guest.files || guest.is_active && found.guest.is_active;
+        (guest.definition == found.guest.definition && has_same_files).ok_or_else(changed)?;
         Ok((guest, consistency))
     }
 }

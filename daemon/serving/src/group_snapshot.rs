@@ -1,6 +1,7 @@
 //! Crash-consistent snapshots of several volumes, wherever they are served (docs/design/index.md#snapshots): all volumes pause their
 //! writes, all logs are cut, and all volumes resume.
 
+use crate::incomplete::check_pin;
 use crate::ownership::{Demand, Ownership, find};
 use crate::protocol::{HoldVolume, Prepare, moved};
 use crate::volumes::Attached;
@@ -33,6 +34,7 @@ fn not_paused(message: &str) -> ClusterError {
 /// A volume of this process that takes part in a group snapshot.
 struct Paused {
     env: Env,
+    volume: VolumeId,
     hold: Hold,
     pinning: Pinning,
     is_cut: bool,
@@ -41,14 +43,21 @@ struct Paused {
 impl Paused {
     /// Starts to pause the volume's writes.
     fn begin(env: &Env, attached: &Attached) -> Self {
-        Self { env: env.clone(), pinning: attached.pins.begin(), hold: attached.volume.hold(), is_cut: false }
+        Self {
+            env: env.clone(),
+            volume: attached.id,
+            pinning: attached.pins.begin(),
+            hold: attached.volume.hold(),
+            is_cut: false,
+        }
     }
 
     /// Performs a step of [`HoldVolume`]. The last one returns the pinned root.
-    async fn step(&mut self, step: u8) -> Result<u64, ClusterError> {
+    async fn step(&mut self, ownership: &Ownership, step: u8) -> Result<u64, ClusterError> {
         let is_done = match step {
             HoldVolume::HOLD => self.env.timeout(HELD_WITHIN, self.hold.held()).await == Some(true),
             HoldVolume::CUT => {
+                check_pin(&ownership.member.view(), self.volume)?;
                 self.is_cut = self.hold.cut().await;
                 self.is_cut
             }
@@ -79,7 +88,7 @@ impl Participant {
     /// Another node has `timeout` for the step.
     async fn step(&mut self, ownership: &Ownership, step: u8, timeout: Duration) -> Result<u64, ClusterError> {
         match *self {
-            Self::Local(ref mut paused) => paused.step(step).await,
+            Self::Local(ref mut paused) => paused.step(ownership, step).await,
             Self::Remote { node, volume, ticket } => {
                 ownership.call(volume, node, &HoldVolume { volume, ticket, step }, timeout).await?.into_result()
             }
@@ -121,6 +130,7 @@ pub(crate) async fn coordinate(ownership: &Ownership, names: &[String]) -> Resul
     // A takeover or a long checkpoint of one volume would keep all others paused, so both come first.
     let locations = join_all(names.iter().map(|name| async move {
         let volume = find(view, name)?;
+        check_pin(view, volume)?;
         if let Some(node) = ownership.remote_owner(view, volume) {
             ownership.call_owner(volume, node, &Prepare { volume }, HELD_WITHIN).await;
             return Ok((volume, Location::Node(node)));
@@ -172,7 +182,7 @@ impl PausedVolumes {
             HoldVolume::HOLD => Paused::begin(env, &*ownership.open_for_peer(volume).await.ok_or_else(moved)?),
             _ => self.0.lock().remove(&ticket).ok_or_else(|| not_paused("the volume is not paused for a snapshot"))?,
         };
-        let outcome = paused.step(step).await;
+        let outcome = paused.step(ownership, step).await;
         if !matches!(step, HoldVolume::HOLD | HoldVolume::CUT) {
             return outcome;
         }

@@ -1,13 +1,14 @@
 //! The writers of incomplete volumes: only they may open them (docs/design/ownership.md#incomplete-volumes).
 
-use raft_meta::MetaState;
+use raft_meta::{MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xsan_api::{TOKEN_SEPARATOR, command};
-use xsan_cluster::{Member, replicas};
+use xsan_cluster::{ClusterError, Member, replicas};
 use xsan_env::process::Process;
 use xsan_env::{Moment, Mutex};
 use xsan_gateway::OpenError;
+use xsan_types::VolumeId;
 
 /// How long a client waits for the newest metadata before it is refused.
 const NEWEST_FOR: Duration = Duration::from_secs(5);
@@ -66,6 +67,13 @@ pub(crate) fn check(view: &MetaState, export: &str) -> Result<(), OpenError> {
             command!("volume stat {}", name)
         ))),
     }
+}
+
+/// Refuses to pin a volume in the middle of a guest's rollback. Its owner checks this, because the mark may be gone again when
+/// the pin gets its name.
+pub(crate) fn check_pin(view: &MetaState, volume: VolumeId) -> Result<(), ClusterError> {
+    let is_marked = view.incomplete(volume).is_some_and(|mark| mark.operation == xsan_api::GUEST_ROLLBACK);
+    (!is_marked).ok_or_else(|| MetaError::Incomplete(volume).into())
 }
 
 /// Like [`check`], before a volume is opened. Returns the name without the token.

@@ -8,7 +8,7 @@ mod stamp;
 
 pub use freezes::FreezeRecord;
 pub(crate) use host_files::{LibvirtFiles, NewFiles, already_exists, root};
-pub(crate) use lock::BackupLock;
+pub use lock::HostLock;
 pub use stamp::guests_stamp;
 
 use std::io;

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{BeginRollback, ClusterStatus, GuestInfo, MarkComplete, PointQuery, command};
-use xsan_backup_client::{GuestRestore, GuestRestoreOptions, StoredGuest};
+use xsan_backup_client::{GuestRestore, GuestRestoreOptions, HostLock, StoredGuest};
 
 #[derive(Debug, Args)]
 pub struct RollbackArgs {
@@ -44,6 +44,7 @@ pub(super) async fn run(client: &Client, args: RollbackArgs, output: Output) -> 
     let RollbackArgs { which: Named { guest }, point, from, key_file, yes } = args;
     let (guest, status) = (client.show_guest(&guest).query(&REFRESH).await?, client.status().await?);
     let (id, name) = (&guest.id, &guest.name);
+    let _lock = HostLock::of_rollback(&status.cluster, &guest)?;
     let backup = match from {
         Some(place) => Some(super::backup::InPlace::open(client, (place, key_file), (&status, &guest), &point).await?),
         None => None,

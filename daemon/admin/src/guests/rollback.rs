@@ -11,8 +11,11 @@ use axum::Json;
 use raft_meta::ownership::OwnershipCommand;
 use raft_meta::{Batch, Incomplete, IncompleteCommand, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_api::{BeginRollback, Done, FreezeMode, GUEST_ROLLBACK, MarkComplete, Rollback, command};
+use xsan_api::{
+    ApiError, BeginRollback, Done, FreezeMode, GUEST_ROLLBACK, GuestState, MarkComplete, Rollback, command,
+};
 use xsan_cluster::guests::{GuestId, GuestRecord};
+use xsan_cluster::maps::answers;
 use xsan_cluster::points::{Point, is_state_volume};
 use xsan_cluster::{ClusterError, refused};
 use xsan_control::backups::skip_reason;
@@ -91,7 +94,10 @@ async fn keep_and_mark(
         return Err(refused(ErrorKind::Invalid, message, "shut it down first").with_code(xsan_api::ErrorCode::InUse));
     }
     let view = admin.current_view().await;
-    check_changeable(&view, *id, volumes)?;
+    // The guest must not start on the disks that the target lacks either.
+    let mut volumes = volumes.clone();
+    volumes.extend(selected.volumes.iter().filter(|it| !is_shared(&view, *id, **it)));
+    check_changeable(&view, *id, &volumes)?;
     for volume in volumes.iter().filter_map(|volume| view.volume(*volume)) {
         let in_use = |clients| ClusterError::RollbackInUse { name: volume.name.to_string(), clients };
         while_unused(&*admin.cluster, volume, in_use, async { Ok(()) }).await?;
@@ -109,28 +115,37 @@ async fn keep_and_mark(
     };
     let name = (1..).map(|number| format!("{BEFORE}{number}")).find(is_free);
     let (before, fault) = scheduler.create_point(*id, &selected, Author::User(name.as_deref())).await?;
-    // The rollback would overwrite the only copy of the guest's state.
-    if let Some(fault) = fault.filter(|_| selected.found.is_some() && !before.has_definition) {
+    // The rollback would overwrite the only copy. A guest without a host is defined anew, which overwrites no state.
+    let has_host = record.state != GuestState::Undefined && view.node(record.node).is_some_and(|it| answers(it.state));
+    if has_host && !before.has_definition || volumes.iter().any(|it| !before.volumes.contains_key(it)) {
         let view = admin.current_view().await;
         if let Some((key, _)) = points_of(&view, *id).find(|(_, point)| point.name == before.name) {
             scheduler.delete_point(&key).await?;
         }
+        let fault = fault.unwrap_or_else(|| ApiError::new(ErrorKind::Unavailable, "another rollback ran", "try again"));
         let message = format!("the present state of the guest cannot be kept: {}", fault.message);
-        return Err(xsan_api::ApiError { message, ..fault }.into());
+        return Err(ApiError { message, ..fault }.into());
     }
     admin.cluster.propose(batch.into()).await?;
     Ok(before)
 }
 
+/// Whether another guest uses a volume.
+fn is_shared(view: &MetaState, id: GuestId, volume: VolumeId) -> bool {
+    GuestRecord::all(view)
+        .any(|(other, it)| other != id && it.is_defined() && it.parts.volumes(view).any(|it| it == volume))
+}
+
 /// The volumes of a point whose content differs from it. Others, such as a backing volume, may be in use by other guests.
-async fn changed_since(admin: &Admin, view: &MetaState, point: &Point) -> Result<BTreeSet<VolumeId>, ClusterError> {
+async fn changed_since(
+    admin: &Admin,
+    view: &MetaState,
+    id: GuestId,
+    point: &Point,
+) -> Result<BTreeSet<VolumeId>, ClusterError> {
     let mut changed = BTreeSet::new();
     for volume in point.volumes.keys().filter(|it| !is_state_volume(view, **it)).filter_map(|it| view.volume(*it)) {
-        let is_shared = GuestRecord::all(view)
-            .filter(|(_, it)| it.is_defined() && it.parts.volumes(view).any(|it| it == volume.id))
-            .count()
-            > 1;
-        if !is_shared || !admin.serving()?.is_unchanged(volume.name.as_str(), &point.name).await? {
+        if !is_shared(view, id, volume.id) || !admin.serving()?.is_unchanged(volume.name.as_str(), &point.name).await? {
             changed.insert(volume.id);
         }
     }
@@ -142,7 +157,7 @@ async fn roll_back(admin: &Admin, name: &str, request: BeginRollback) -> Result<
     let (view, id, serving) = (admin.current_view().await, guest.0, admin.serving()?);
     let target = request.point.map(|point| usable_point(&view, &guest, &point)).transpose()?;
     let mut volumes = match &target {
-        Some(point) => changed_since(admin, &view, point).await?,
+        Some(point) => changed_since(admin, &view, id, point).await?,
         None => {
             request.volumes.iter().map(|name| Ok(find_volume(&view, name)?.id)).collect::<Result<_, ClusterError>>()?
         }

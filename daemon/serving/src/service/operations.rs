@@ -64,7 +64,7 @@ impl Serving {
             let Some(attached) = this.ownership.open_for_peer(volume).await else {
                 return Some(Pinned::of(Err(moved())));
             };
-            Some(Pinned::of(attached.pin(&this.member().env).await.map(|pin| pin.segment.number)))
+            Some(Pinned::of(this.pin_here(&attached).await))
         });
         handlers.on(self, |this, _, request| async move { this.clients_here(request).await });
         handlers
@@ -224,12 +224,17 @@ impl Serving {
         let attempt = || async {
             let (volume, owner) = self.ownership.locate(name).await?;
             let root = match owner {
-                None => self.open_for_routine(volume).await?.pin(&self.member().env).await?.segment.number,
+                None => self.pin_here(&*self.open_for_routine(volume).await?).await?,
                 Some(owner) => self.ownership.call(volume, owner, &Pin { volume }, PIN_FOR).await?.into_result()?,
             };
             Ok(PinId { volume, root })
         };
         follow(&self.member().env, attempt).await
+    }
+
+    async fn pin_here(&self, attached: &Attached) -> Result<u64, ClusterError> {
+        crate::incomplete::check_pin(&self.member().view(), attached.id)?;
+        Ok(attached.pin(&self.member().env).await?.segment.number)
     }
 
     /// As [`Serving::pin`], for several volumes at one instant.

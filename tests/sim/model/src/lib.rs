@@ -17,6 +17,7 @@ pub mod reconnect;
 pub mod recovery;
 pub mod replication;
 pub mod resume;
+pub mod rollback;
 pub mod rows;
 pub mod rules;
 pub mod sources;

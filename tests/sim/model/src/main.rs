@@ -18,6 +18,7 @@ use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
 use xsan_model::replication::Replication;
 use xsan_model::resume::Resume;
+use xsan_model::rollback::Rollback;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, Rules, judge};
 use xsan_model::sources::Sources;
@@ -78,6 +79,7 @@ fn main() -> ExitCode {
         Unsealed::NAME => run::<Unsealed>(&request),
         Tier::NAME => run::<Tier>(&request),
         Sources::NAME => run::<Sources>(&request),
+        Rollback::NAME => run::<Rollback>(&request),
         "help" | "--help" | "-h" => {
             help();
             Ok(true)
@@ -142,6 +144,7 @@ fn help() {
     help_for::<Unsealed>();
     help_for::<Tier>();
     help_for::<Sources>();
+    help_for::<Rollback>();
 }
 
 fn help_for<M: Ruled>() {

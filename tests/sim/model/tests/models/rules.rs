@@ -15,6 +15,7 @@ use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
 use xsan_model::replication::Replication;
 use xsan_model::resume::Resume;
+use xsan_model::rollback::Rollback;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, Rules};
 use xsan_model::sources::Sources;
@@ -194,4 +195,25 @@ fn found_two_hosts_balance_without_end_while_a_write_waits() {
 fn found_balance_is_stuck_if_no_group_has_space_for_copies() {
     let model = Balance::build(&["full=6", "reserve=1", "overdrawn=1", "second=0"], Rules::all()).unwrap();
     assert!(search(&model, STATES_MAX).story().is_some_and(|story| story.broken.contains("refused")));
+}
+
+#[test]
+fn every_rule_of_a_rollback_is_needed() {
+    every_rule_is_needed::<Rollback>();
+}
+
+#[test]
+fn a_rollback_keeps_its_promises_when_failures_combine() {
+    for words in [&["back=2", "start=1", "undo", "added", "full"][..], &["back=2", "cut=1"]] {
+        let report = search(&Rollback::build(words, Rules::all()).unwrap(), STATES_MAX);
+        assert!(report.is_clean(), "{words:?}: {}", report.story().map_or_default(ToString::to_string));
+    }
+}
+
+#[test]
+fn found_a_point_misses_what_changes_between_two_reads_of_its_guest() {
+    for words in [&["back=0", "start=2", "cut=1"][..], &["back=2", "cut=1", "undo"]] {
+        let report = search(&Rollback::build(words, Rules::all()).unwrap(), STATES_MAX);
+        assert!(report.story().is_some_and(|story| story.broken.contains("a point")), "{words:?}");
+    }
 }
