@@ -1,8 +1,8 @@
 //! The command line of `xsan-sim`. It refuses every option that would have no effect.
 
 use crate::daemons::{
-    Case, Feature, Features, LASTING, simulate_hold, simulate_images, simulate_passing_faults, simulate_site_flaws,
-    simulate_site_step, simulate_sites,
+    Case, Feature, Features, LASTING, simulate_guests, simulate_hold, simulate_images, simulate_passing_faults,
+    simulate_site_flaws, simulate_site_step, simulate_sites,
 };
 use crate::{Canary, Failure, Options, Report};
 use std::time::Duration;
@@ -13,6 +13,7 @@ xsan-sim: deterministic simulation of an XSAN cluster
 
 Modes (default: storage nodes, metadata and gateways):
   --daemons        Simulate complete daemons, including membership and failover. Each seed draws its features
+  --guests         Simulate complete daemons that protect guests which are edited, renamed and migrated
   --hold           Simulate complete daemons whose feature version is held, and then finalized
   --passing        Simulate complete daemons whose data disks and system disks fail for a while
   --sites          Simulate two clusters that replicate a group and fail over
@@ -158,6 +159,7 @@ impl Arguments {
     fn set(&mut self, word: &str, words: &mut impl Iterator<Item = String>) -> Result<(), String> {
         match word {
             "--daemons" => self.mode = Mode::Daemons,
+            "--guests" => self.mode = Mode::Scenario(simulate_guests, "--guests"),
             "--hold" => self.mode = Mode::Scenario(simulate_hold, "--hold"),
             "--passing" => self.mode = Mode::Scenario(simulate_passing_faults, "--passing"),
             "--sites" => self.mode = Mode::Scenario(simulate_sites, "--sites"),

@@ -108,6 +108,13 @@ fn every_recovery_point_is_a_state_of_the_group_through_faults_and_failovers() {
     assert!(report.writes > 20 && report.reads > 4, "too little happened: {report:?}");
 }
 
+#[test]
+fn every_recovery_point_is_an_instant_of_its_guest() {
+    let report = xsan_sim::daemons::simulate_guests(1, Options { faults: 2, ..SMALL })
+        .unwrap_or_else(|failure| panic!("{failure}\nagain: cargo xtask sim --guests --seed 1 --faults 2 --trace"));
+    assert!(report.writes > 20 && report.reads > 6, "too little happened: {report:?}");
+}
+
 fn site_flaws(case: u64) {
     xsan_sim::daemons::simulate_site_flaws(case, Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }

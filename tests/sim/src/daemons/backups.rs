@@ -1,7 +1,8 @@
 //! A backup schedule runs while hosts fail (docs/design/management.md#scheduled-backups). The repository only records which backups it has.
 
+use super::domains::Libvirt;
 use super::fleet::Fleet;
-use super::machine::Daemon;
+use super::machine::{Daemon, Machine};
 use super::sources::{self, Archive};
 use raft_meta::{BackupSchedule, MetaState};
 use std::collections::BTreeMap;
@@ -14,7 +15,6 @@ use xsan_admin::status::cluster_status;
 use xsan_api::{ApiError, BackupScheduleSet, Done, HealthCode, SetBackupSchedule, VerifyDepth};
 use xsan_backup::{Backup, BackupId, Consistency, List, OnProgress, Progress};
 use xsan_backup_client::{Guest, Location};
-use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::Verification;
 use xsan_cluster::points::Point;
 use xsan_control::backups::snapshots;
@@ -24,7 +24,7 @@ use xsan_objects::{Listed, Objects, Place, StoreError};
 use xsan_scheduler::{Destination, Hypervisor, Pending, Repository, Retention, Runner, Snapshots, Verified};
 use xsan_types::{ErrorKind, VolumeId};
 
-const SHARED: &str = "/nas";
+pub(super) const SHARED: &str = "/nas";
 const KEEP: u32 = 2;
 /// Per volume. It is long enough that most faults meet a running backup.
 const TRANSFER: Duration = Duration::from_secs(10);
@@ -74,12 +74,15 @@ struct Mounts {
     shared: Arc<Share>,
     local: Arc<Share>,
     archive: Arc<Archive>,
+    libvirt: Libvirt,
 }
 
-/// Starts the scheduler of a daemon.
-pub(super) fn start(daemon: &Daemon, fleet: &Fleet) {
+/// Starts the scheduler of a machine, if its daemon runs.
+pub(super) fn start(machine: &Machine, fleet: &Fleet) {
+    let Some(daemon) = machine.daemon() else { return };
     let (shared, archive) = (fleet.share.clone().unwrap_or_default(), Arc::clone(&fleet.archive));
-    let mounts = Mounts { daemon: daemon.clone(), shared, local: Arc::default(), archive };
+    let libvirt = Libvirt { domains: Arc::clone(&fleet.domains), host: machine.number, env: daemon.env.clone() };
+    let mounts = Mounts { daemon: daemon.clone(), shared, local: Arc::default(), archive, libvirt };
     drop(daemon.host.scheduler().expect("a host has one").start_schedules(Arc::new(mounts)));
 }
 
@@ -93,7 +96,7 @@ impl Runner for Mounts {
     }
 
     fn hypervisor(&self) -> &dyn Hypervisor {
-        self
+        &self.libvirt
     }
 
     fn admin_socket(&self) -> Option<&Path> {
@@ -114,27 +117,9 @@ impl Runner for Mounts {
     }
 }
 
-impl Hypervisor for Mounts {
-    fn stamp(&self) -> BoxFuture<'_, Option<u64>> {
-        Box::pin(async { None })
-    }
-
-    fn list(&self) -> Pending<'_, Option<Vec<String>>> {
-        Box::pin(async { Ok(None) })
-    }
-
-    fn describe(&self, _: Arc<MetaState>, _: Vec<String>, _: bool) -> Pending<'_, Vec<Result<Guest, ApiError>>> {
-        Box::pin(async { Err(ApiError::new(ErrorKind::NotFound, "a simulated host has no guests", "")) })
-    }
-
-    fn while_frozen<'a>(&'a self, _: &'a ScheduledGuest, _: Pending<'a, ()>) -> Pending<'a, Consistency> {
-        unreachable!("a simulated host has no guests")
-    }
-}
-
 /// The name of the snapshots of the running attempt.
 fn current_snapshot(view: &MetaState) -> Option<String> {
-    let schedule = view.backup_schedules.values().next()?;
+    let schedule = view.backup_schedules.get("all")?;
     Some(snapshots::name(schedule.id, schedule.running?.number))
 }
 
@@ -172,8 +157,16 @@ impl Repository for Mounts {
         })
     }
 
-    fn add_guest(&self, _: String, _: Guest, _: Consistency) -> Pending<'_, BackupId> {
-        unreachable!("a simulated host has no guests")
+    fn add_guest(&self, label: String, guest: Guest, consistency: Consistency) -> Pending<'_, BackupId> {
+        Box::pin(async move {
+            let attempt =
+                label.rsplit('#').next().and_then(|number| number.parse().ok()).expect("a label of a schedule");
+            if let Some(id) = self.daemon.host.view().backup_schedules.get("all").map(|schedule| schedule.id) {
+                let snapshot = snapshots::name(id, attempt);
+                self.libvirt.domains.check_backup(&self.daemon, &snapshot, &guest, consistency).await;
+            }
+            Ok(BackupId(self.daemon.env.random_u128()))
+        })
     }
 
     fn faults(&self, points: Vec<Point>) -> Pending<'_, Vec<Option<String>>> {

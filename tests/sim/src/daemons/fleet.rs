@@ -2,6 +2,7 @@
 
 use super::backups::{self, Share};
 use super::clocks::{self, WallClocks};
+use super::domains::Domains;
 use super::guest::Seat;
 use super::hardware::Rack;
 use super::machine::{Daemon, Machine, Role, SystemImage};
@@ -68,6 +69,7 @@ pub(super) struct Fleet {
     /// The directory for backups, if the daemons run schedules.
     pub share: Option<Arc<Share>>,
     pub archive: Arc<Archive>,
+    pub domains: Arc<Domains>,
     pub inbox: Arc<Inbox>,
     pub clocks: WallClocks,
     /// Unless it is zero, guests pause for up to this time with an even distribution, and also flush.
@@ -291,6 +293,7 @@ impl Fleet {
             rack: None,
             is_upgraded: dice.chance(150) && !options.beyond,
             share: options.snapshots.then(Arc::default),
+            domains: Arc::default(),
             inbox: Arc::default(),
             clocks: WallClocks::default(),
             steady_pause_us: AtomicU64::new(0),
@@ -482,8 +485,8 @@ impl Fleet {
             Ok(()) => self.executor.note(|| format!("the daemon of {} runs", machine.name())),
             Err(error) => self.executor.fail(error),
         }
-        if let Some(daemon) = machine.daemon().filter(|_| self.share.is_some() || self.archive.is_used()) {
-            backups::start(&daemon, self);
+        if self.share.is_some() || self.archive.is_used() {
+            backups::start(machine, self);
         }
         if let Some(daemon) = machine.daemon() {
             let notifier = &xsan_admin::Cluster::daemon(&*daemon.host).expect("a host has one").notifier;

@@ -15,6 +15,7 @@ mod clocks;
 mod cold_sweep;
 mod delays;
 mod devices;
+mod domains;
 mod features;
 mod fleet;
 mod full_pool;
@@ -46,6 +47,7 @@ mod witness;
 
 pub use cold_sweep::{BucketFault, simulate_returning_objects, sweep_cold_tier};
 pub use delays::simulate_delayed_requests;
+pub use domains::simulate_guests;
 pub use features::{Coverage, Feature, Features};
 pub use full_pool::simulate_full_pool;
 pub use images::simulate_images;

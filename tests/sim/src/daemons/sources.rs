@@ -153,8 +153,8 @@ pub(super) async fn seat_guests(story: &mut Story) {
     let (cluster, volume, snapshot) = (ClusterId(1), VolumeId(1), format!("{name}@1"));
     let new = Backup { cluster, volume, name, snapshot, made_at: fleet.env.wall_millis(), ..Backup::default() };
     let backup = repository.back_up(Arc::new(original), new, Arc::new(drop)).await.expect("the archive works").id;
-    for daemon in fleet.machines().iter().filter_map(|machine| machine.daemon()).filter(|_| fleet.share.is_none()) {
-        backups::start(&daemon, &fleet);
+    for machine in fleet.machines().iter().filter(|_| fleet.share.is_none()) {
+        backups::start(machine, &fleet);
     }
     fleet.request("PATCH /v1/jobs/fetch", json!({ "paused": true })).await;
     // Snapshot schedules need an ordinary volume.
