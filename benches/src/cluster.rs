@@ -24,6 +24,9 @@ pub struct Program {
     /// Further environment variables of the daemons.
     #[arg(skip)]
     pub environment: Vec<(&'static str, String)>,
+    /// Those of single daemons, by their numbers.
+    #[arg(skip)]
+    pub node_environments: Vec<Vec<(&'static str, String)>>,
     /// The delay of a round trip between two daemons.
     #[arg(skip)]
     pub round_trip: std::time::Duration,
@@ -117,7 +120,8 @@ impl Cluster {
 
     fn spawn(&mut self, node: usize) -> Result<()> {
         let mut command = Command::new(&self.program.path);
-        command.envs(self.program.environment.iter().cloned());
+        let own = self.program.node_environments.get(node).into_iter().flatten();
+        command.envs(self.program.environment.iter().chain(own).cloned());
         self.daemons.spawn_attached(node, command)
     }
 

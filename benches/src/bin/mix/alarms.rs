@@ -44,6 +44,8 @@ pub fn problems(world: &World, host: usize) -> Result<Vec<Value>> {
             let is_offer = problem["advice"].as_str().is_some_and(|it| it.contains("xsan replication invite"));
             problem["code"] != "REPLICATION_FAILED" || !is_offer
         })
+        // True while the keeper's guest changes or lacks a disk.
+        .filter(|problem| crate::virt::EXPECTED_PROBLEMS.iter().all(|code| problem["code"] != *code))
         // True of the strangers.
         .filter(|problem| problem["code"] != "CLIENT_REFUSED")
         // True from the return of a fenced device or TCP guest until the end of its step.

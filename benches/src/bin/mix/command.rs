@@ -1,5 +1,6 @@
 //! Runs `xsan` commands. An error is explained only if its kind allows a retry, and a host has failed meanwhile.
 
+use crate::hypervisor::Hypervisor;
 use crate::world::{TIME_LIMIT, World};
 use serde_json::Value;
 use std::process::{Command, Stdio};
@@ -70,6 +71,14 @@ impl Xsan<'_> {
         }
     }
 
+    /// Runs it without a repetition. Returns its output or its error object.
+    pub fn once(self) -> Result<std::result::Result<Value, Value>> {
+        let outcome = self.attempt(self.world.online(self.host), &self.words)?;
+        Ok(outcome
+            .map(|(mut documents, _)| documents.pop().unwrap_or_default())
+            .inspect_err(|error| self.note(format_args!("{error}"))))
+    }
+
     /// Runs it, and repeats it after explained errors.
     pub fn answer(self) -> Result<Answer> {
         let (world, began, mut was_repeated) = (self.world, Instant::now(), false);
@@ -95,7 +104,8 @@ impl Xsan<'_> {
                 continue;
             }
             let is_leftover = was_repeated && self.undo.is_some() && kind == "exists";
-            let is_explained = (TEMPORARY.contains(&kind) || is_leftover) && world.has_failure_since(began);
+            let is_stale = error["message"].as_str().is_some_and(|it| it.contains("information may be out of date"));
+            let is_explained = (TEMPORARY.contains(&kind) || is_leftover || is_stale) && world.has_failure_since(began);
             if !is_explained || began.elapsed() > TIME_LIMIT {
                 return Err(format!("`xsan {}` failed at n{host}: {error}", self.words).into());
             }
@@ -122,6 +132,7 @@ impl Xsan<'_> {
         let mut command = Command::new("timeout");
         command.args(["--foreground", "--signal=KILL", &TIME_LIMIT.as_secs().to_string()]).arg(&self.world.program);
         command.arg("--admin").arg(self.world.host_dir(host).join("admin.sock")).args(["--output", "json"]);
+        command.envs(Hypervisor::of(&self.world.dir, host).environment());
         let output = command.args(words.split_whitespace()).stdin(Stdio::null()).output()?;
         if let Some(code @ (0 | 3)) = output.status.code() {
             let documents = serde_json::Deserializer::from_slice(&output.stdout).into_iter();

@@ -1,7 +1,8 @@
 //! A seeded random mix of all features that touch data, on real daemons, against an exact model (docs/building.md).
 //!
-//! Several [`client`]s run the [`steps`] on volumes of their own. Meanwhile the [`operator`] changes the cluster and makes one host at
-//! a time fail, and [`alarms`] and [`resources`] watch the daemons. The [`closing`] checks follow when the time is up.
+//! Several [`client`]s run the [`steps`] on volumes of their own, and [`virt`] changes a libvirt guest. Meanwhile the [`operator`]
+//! changes the cluster and makes one host at a time fail, and [`alarms`] and [`resources`] watch the daemons.
+//! The [`closing`] checks follow when the time is up.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it drives real processes")]
 
 mod alarms;
@@ -12,15 +13,18 @@ mod disk_faults;
 mod full;
 mod guest;
 mod hold;
+mod hypervisor;
 mod image;
 mod mapped;
 mod notified;
 mod operator;
 mod resources;
 mod steps;
+mod virt;
 mod world;
 
 use clap::Parser;
+use hypervisor::Hypervisor;
 use resources::Resources;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -119,6 +123,10 @@ fn start(options: &mut Options, dir: &Scratch) -> Result<Cluster> {
     process::run(Command::new(&program.path).args(["key", "generate"]).arg(&key))?;
     let settings = [format!("key_file=\"{}\"", key.display())].into_iter().chain(resources::settings());
     program.settings.extend(settings);
+    for hypervisor in (0..hosts).map(|host| Hypervisor::of(dir.path(), host)) {
+        hypervisor.install()?;
+        program.node_environments.push(hypervisor.environment());
+    }
     let disks =
         (0..hosts + usize::from(options.witness)).map(|host| dir.sparse_file(&format!("disk{host}.img"), DISK_BYTES));
     let cluster = Cluster::start(program, dir.path(), &disks.collect::<Result<Vec<_>>>()?, scheme)?;
@@ -158,6 +166,8 @@ fn run(world: &World, options: &Options, mut random: Random) -> Result<()> {
             let (name, own) = (format!("{}c{number}", ["", "acme_"][number % 2]), random.fork());
             actors.push(scope.spawn(move || world.act(&name, || client::run(world, &name, own))));
         }
+        let own = random.fork();
+        actors.push(scope.spawn(|| world.act(virt::NAME, || virt::run(world, own))));
         scope.spawn(|| world.act("alarms", || alarms::watch(world)));
         world.act("resources", || {
             while !actors.iter().all(|actor| actor.is_finished()) {
