@@ -160,6 +160,9 @@ pub struct ReplicationInfo {
     pub guest: Option<String>,
     /// The disks of that guest that are no volumes of this cluster. Only in the response that creates the group.
     pub skipped_disks: Vec<String>,
+    /// The guest has not been defined or run at this site since that was a replica.
+    #[serde(default)]
+    pub awaits_guest: bool,
     /// Why the other site will not get all of the guest's present state. Only in the response to a demotion.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omissions: Vec<String>,
@@ -213,13 +216,17 @@ pub struct RecoveryPoint {
     pub suspect: Vec<String>,
     /// Its volumes that may have unreadable blocks at this site.
     pub damaged: Vec<String>,
+    /// Why it lacks a part of its guest, or has an older definition, UEFI variables or TPM state than its disks.
+    #[serde(default)]
+    pub omissions: Vec<String>,
 }
 
 impl RecoveryPoint {
     /// Its flaws, for people.
     pub fn flaws_in_text(&self) -> Option<String> {
         let flaws = [("lacks", &self.omitted), ("suspect:", &self.suspect), ("may be damaged:", &self.damaged)];
-        let flaws = flaws.iter().filter(|(_, names)| !names.is_empty());
+        let of_guest = [("the guest's state is incomplete or outdated:", &self.omissions)];
+        let flaws = flaws.iter().chain(&of_guest).filter(|(_, names)| !names.is_empty());
         flaws.map(|(what, names)| format!("{what} {}", names.join(", "))).reduce(|all, next| format!("{all}; {next}"))
     }
 }
@@ -283,6 +290,9 @@ impl ReplicationInfo {
 
     /// The other site and its role, for people.
     pub fn peer_in_text(&self) -> String {
+        if self.all_guests {
+            return self.peer.clone();
+        }
         format!("{} ({})", self.peer, self.peer_role.map_or_else(|| "unknown".to_owned(), |role| role.to_string()))
     }
 

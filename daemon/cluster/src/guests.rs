@@ -235,8 +235,7 @@ impl RestoredFrom {
 /// The volumes that have a label, except those that cannot be in a recovery point yet.
 pub fn labeled<'a>(view: &'a MetaState, label: &'a str) -> impl Iterator<Item = VolumeId> + 'a {
     let has_label = move |it: &VolumeId| xsan_api::Labels::from(view.labels(*it, None)).matches(label);
-    let is_usable = move |it: &VolumeId| view.incomplete(*it).is_none() && !crate::points::is_state_volume(view, *it);
-    view.volume_names.values().copied().filter(has_label).filter(is_usable)
+    view.volume_names.values().copied().filter(has_label).filter(|it| view.incomplete(*it).is_none())
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ pub mod reservations;
 pub mod reserve;
 mod revisions;
 pub mod rpc;
+mod rule;
 pub mod schedule;
 pub mod shutdown;
 pub mod sources;

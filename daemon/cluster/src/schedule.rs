@@ -4,10 +4,11 @@
 //! (docs/design/metadata.md#the-clusters-time).
 
 use crate::clock::{ClusterTime, FUTURE_MILLIS_MAX, SKEW_MILLIS_MAX};
+pub use crate::rule::{Rule, rule_of, rule_of_volume, stored};
 use crate::zone::Zone;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use raft_meta::{MetaState, Name, Periods, Schedule, ScheduleId, Snapshot};
+use raft_meta::{Name, Snapshot};
 use std::collections::BTreeSet;
 
 /// A run is late after this time plus a quarter of its interval.
@@ -16,25 +17,6 @@ const DAY_MILLIS: u64 = 24 * 3600 * 1000;
 const WEEK_MILLIS: u64 = 7 * DAY_MILLIS;
 /// 1970 began on a Thursday; weeks begin on Mondays.
 const MONDAY_MILLIS: u64 = 3 * DAY_MILLIS;
-
-/// The interval and the retention of a schedule of any kind.
-pub type Rule = xsan_api::SetSchedule;
-
-/// Completes the stored part of a schedule's rule.
-pub fn rule_of(view: &MetaState, id: ScheduleId, &Schedule { every_seconds, keep, daily, weekly }: &Schedule) -> Rule {
-    let Periods { monthly, yearly } = view.periods(id);
-    Rule { every_seconds, keep, daily, weekly, monthly, yearly }
-}
-
-/// The rule of a volume's own snapshot schedule.
-pub fn rule_of_volume(view: &MetaState, volume: xsan_types::VolumeId) -> Option<Rule> {
-    Some(rule_of(view, ScheduleId::Snapshots(volume), view.schedules.get(&volume)?))
-}
-
-/// The two parts in which a rule is stored.
-pub fn stored(Rule { every_seconds, keep, daily, weekly, monthly, yearly }: Rule) -> (Schedule, Periods) {
-    (Schedule { every_seconds, keep, daily, weekly }, Periods { monthly, yearly })
-}
 
 /// The number of the day, the week, the month and the year of a local time.
 pub fn periods_of(millis: u64) -> [u64; 4] {

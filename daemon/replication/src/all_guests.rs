@@ -1,7 +1,7 @@
 //! Gives each guest a group of its own (docs/design/replication.md#all-guests).
 #![allow(clippy::missing_errors_doc, reason = "each refuses an invalid request, and says why")]
 
-use crate::groups::{EVERY_SECONDS, check_new, is_free};
+use crate::limits::{EVERY_SECONDS, check_new, is_free};
 use crate::records::{AllGuests, Group, Named, Role, Selection, Settings};
 use crate::{Result, invalid, store};
 use raft_meta::{Batch, MetaState, Name, Transaction};

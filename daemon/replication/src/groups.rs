@@ -4,16 +4,15 @@
 mod selection;
 
 pub use selection::Selected;
-pub(crate) use selection::{is_free, select};
+pub(crate) use selection::select;
 
-use crate::records::{
-    AllGuests, GROUPS_MAX, Group, Guest, Named, Peer, Point, Promotion, Role, Selection, Settings, volume_name,
-};
+use crate::limits::{EVERY_SECONDS, check_new};
+use crate::records::{Group, Guest, Named, Peer, Point, Promotion, Role, Selection, Settings, volume_name};
 use crate::retention::{KEEP_DAYS_MAX, PERIODS_MAX};
 use crate::site::Site;
 use crate::{Result, invalid, overtaken, refused, store, watch};
 use raft_meta::ownership::OwnershipCommand;
-use raft_meta::{Batch, MetaState, Name, Periods, PinId};
+use raft_meta::{Batch, MetaState, Periods, PinId};
 use std::collections::BTreeMap;
 use xsan_api::{
     ChangeReplication, CreateReplication, ErrorCode, GuestDefinition, PromoteReplication, RecoveryPoint, command,
@@ -21,8 +20,6 @@ use xsan_api::{
 use xsan_cluster::ClusterError;
 use xsan_cluster::points::is_state_volume;
 use xsan_types::{ErrorKind, VolumeId};
-
-pub(crate) const EVERY_SECONDS: u32 = 60;
 
 fn selection_of(change: &ChangeReplication) -> Result<Option<Selection>> {
     match (&change.volumes, &change.label, &change.guest) {
@@ -47,22 +44,6 @@ pub async fn members(site: &Site, name: &str, change: &ChangeReplication) -> Res
         true => invalid("the group would have no volumes", "see `xsan volume list`; a volume can be in only one group"),
         false => Ok(Some(selected.explicit())),
     }
-}
-
-/// Checks that a group, or a plan of all guests, can be created.
-pub(crate) fn check_new(view: &MetaState, name: &str, peer: &str) -> Result<()> {
-    name.parse::<Name>()?;
-    if Group::get(view, name)?.is_some() || AllGuests::get(view, name)?.is_some() {
-        return Err(refused(ErrorKind::Exists, format!("replication group {name} exists already"), "use another name"));
-    }
-    if Peer::get(view, peer)?.is_none() {
-        let next_step = format!("invite it with `{}`", command!("replication invite {}", peer));
-        return Err(refused(ErrorKind::NotFound, format!("this cluster has no peer {peer:?}"), &next_step));
-    }
-    if Group::all(view).count() >= GROUPS_MAX {
-        return invalid(format!("a cluster can have {GROUPS_MAX} replication groups"), "");
-    }
-    Ok(())
 }
 
 /// Creates a group whose primary is this site. `selected` is the result of [`members`].

@@ -3,7 +3,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `records`, `definitions`, `store` | what the metadata stores (docs/format/replication.md), and the batch that changes a group |
-//! | `roles`, `marks`, `retention`, [`space`], [`damage`], [`status`], [`coverage`] | the rules. Pure, except for the leader's checks |
+//! | `roles`, `limits`, `marks`, `retention`, [`space`], [`damage`], [`status`], [`coverage`] | the rules. Pure, except for the leader's checks |
 //! | `invitation`, `protocol`, `chunks`, `digests` | what sites send each other (docs/protocol/replication.md) |
 //! | [`peers`], [`groups`], [`all_guests`] | the administrative operations |
 //! | `site`, `replicator`, `watch`, `tasks` | this cluster's end of a connection, the polling of peers, and a host's tasks |
@@ -20,6 +20,7 @@ mod definitions;
 mod digests;
 pub mod groups;
 mod invitation;
+mod limits;
 mod marks;
 pub mod peers;
 mod protocol;

@@ -50,6 +50,11 @@ impl Marks {
         self.flaws.get(&point).and_then(|flaws| flaws.get(&key)).cloned().unwrap_or_default()
     }
 
+    /// Why a point lacks something of its guest.
+    pub fn omissions(&self, point: PointId) -> Vec<String> {
+        self.descriptions.get(&point).map_or_default(|it| it.omissions.clone())
+    }
+
     pub fn flaw_mut(&mut self, point: PointId, key: Key) -> &mut Flaw {
         self.flaws.entry(point).or_default().entry(key).or_default()
     }
@@ -122,16 +127,12 @@ impl Group {
         marks.omitted.retain(|key, _| member(key).is_some());
         marks.alarms.retain(|key, _| member(key).is_some());
         let known = [self.confirmed(), self.offer()].map(|point| point.map(|point| point.id));
-        marks.descriptions.retain(|id, it| known.contains(&Some(*id)) && *it != Description::default());
+        let is_received = |id| self.point(Some(id)).is_some_and(|point| point.received_millis.is_some());
+        marks
+            .descriptions
+            .retain(|id, it| (known.contains(&Some(*id)) || is_received(*id)) && *it != Description::default());
         match self.role.is_replica() {
-            true => Marks {
-                report: None,
-                released: None,
-                descriptions: [].into(),
-                lost: [].into(),
-                awaits_guest: true,
-                ..marks
-            },
+            true => Marks { report: None, released: None, lost: [].into(), awaits_guest: true, ..marks },
             false => marks,
         }
     }

@@ -113,6 +113,9 @@ pub(crate) struct Offer {
     pub is_last: bool,
     pub volumes: Vec<OfferedVolume>,
     pub guest: Option<Guest>,
+    /// Why the point lacks something of that guest.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub omissions: Vec<String>,
     /// Both sites have feature version 26, so reads can compare and skip blocks.
     #[serde(default)]
     pub can_compare: bool,

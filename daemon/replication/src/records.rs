@@ -267,7 +267,7 @@ pub(crate) struct Marks {
     pub report: Option<Report>,
     /// The newest point of the replica, if the primary has released its snapshots.
     pub released: Option<Point>,
-    /// What the points of a primary have of their guest.
+    /// What the points have of their guest. A received one has only omissions.
     pub descriptions: BTreeMap<PointId, Description>,
     /// The members of a primary that were deleted, each with its last name.
     pub lost: BTreeMap<Key, (VolumeId, String)>,

@@ -32,7 +32,8 @@ pub(crate) fn point(view: &MetaState, group: &Group, point: &Point, now_millis: 
         (snapshot.map_or(0, |it| it.created_millis), seconds_since(point.current_millis, now_millis));
     let with = |test: fn(&Flaw) -> bool| group.names(view, group.marks.keys(point.id, test));
     let (omitted, suspect, damaged) = (with(|it| it.is_omitted), with(|it| it.is_suspect), with(|it| it.is_damaged));
-    RecoveryPoint { name, millis, age_seconds, volumes, omitted, suspect, damaged }
+    let omissions = group.marks.omissions(point.id);
+    RecoveryPoint { name, millis, age_seconds, volumes, omitted, suspect, damaged, omissions }
 }
 
 /// Why a group does not proceed.
@@ -137,7 +138,7 @@ fn missing_member(view: &MetaState, name: &str, group: &Group) -> Option<Fault> 
     Some(Fault {
         message: format!("{why}, so changes of its disks and its definition are not replicated"),
         next_step: Some(format!(
-            "define the guest with `{}`, or start its host; for another guest, run `{follow}`; if it is gone, delete the group",
+            "check its host and the hypervisor there; after a failover, run `{}`; for another guest, run `{follow}`; if it is gone, delete the group",
             command!("replication define {}", name)
         )),
         is_lasting: true,
@@ -172,6 +173,7 @@ pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64)
         label,
         guest,
         skipped_disks: Vec::new(),
+        awaits_guest: group.marks.awaits_guest,
         omissions: Vec::new(),
         every_seconds: group.settings.every_seconds,
         warn_seconds: group.settings.warn_after_seconds(),

@@ -4,7 +4,7 @@ use crate::cut::Selected;
 use crate::meter::Meter;
 use crate::retention::{Retention, label};
 use crate::runner::{Destination, Pending, Repository, Snapshots};
-use crate::scheduler::{Scheduler, Task};
+use crate::scheduler::{Scheduler, Task, describe};
 use crate::snapshots::Group;
 use raft_meta::{BackupSchedule, MetaError, MetaState, Name, Transaction, Volume};
 use std::ops::RangeBounds;
@@ -43,10 +43,6 @@ pub(crate) struct Attempt<'a> {
     /// A snapshot schedule has none.
     pub repository: Option<Arc<dyn Repository>>,
     pub meter: Arc<Meter>,
-}
-
-pub(crate) fn describe(error: &ApiError) -> String {
-    error.next_step.as_ref().map_or_else(|| error.message.clone(), |advice| format!("{} ({advice})", error.message))
 }
 
 fn timed_out(schedule: &BackupSchedule, limit: Duration) -> ApiError {

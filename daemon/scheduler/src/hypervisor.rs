@@ -13,9 +13,6 @@ use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::points::is_state_name;
 use xsan_env::runtime::BoxFuture;
 
-/// A status, and the metadata from before it was computed.
-pub(crate) type KnownStatus = tokio::sync::Mutex<Option<(Arc<MetaState>, Arc<ClusterStatus>)>>;
-
 impl SystemRunner {
     /// A status with the volumes and the addresses of `view`. Computing one asks every host, which is too slow for each guest.
     async fn status(&self, view: Arc<MetaState>) -> Result<Arc<ClusterStatus>, ApiError> {

@@ -40,6 +40,10 @@ impl Scheduler {
         selected: &Selected,
         author: Author<'_>,
     ) -> Result<(Point, Option<ApiError>), ApiError> {
+        if selected.volumes.is_empty() {
+            let text = format!("the guest has no volume that can get a snapshot: {}", selected.unusable.join(", "));
+            return Err(ApiError::new(ErrorKind::Invalid, text.trim_end_matches([':', ' ']), "see `xsan volume list`"));
+        }
         let schedule = if let Author::Schedule(id) = author { Some(id) } else { None };
         let previous = series(&self.member.view(), owner, schedule).pop().map(|(_, point)| point);
         let state = match &selected.found {

@@ -1,9 +1,10 @@
 //! One run of a schedule (docs/design/guests.md#plans). It serves one subject after the other, and records each result in that
 //! subject's series, so a later attempt continues where it has ended.
 
-use crate::attempt::{self, Attempt, Outcome, describe};
+use crate::attempt::{self, Attempt, Outcome};
 use crate::cut::Selected;
 use crate::points::Author;
+use crate::scheduler::describe;
 use crate::watcher::OMISSIONS_MAX;
 use raft_meta::{BackupAttempt, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -167,6 +168,8 @@ impl Run<'_> {
                 ApiError::new(ErrorKind::Invalid, text, "see `xsan volume list`")
             });
             renamed.or(unread).or(empty).map_or(Ok(()), Err)?;
+            // Its volumes are replicas or incomplete for now, so excluding it would be wrong.
+            series.omissions.retain(|_| selected.unusable.is_empty());
             (series.volumes, series.failures, series.error, series.has_tpm) = (selected.volumes, 0, None, false);
             return Ok(());
         }

@@ -3,7 +3,6 @@
 use crate::meter::Meter;
 use crate::runner::Runner;
 use crate::thaws::Thawer;
-use crate::watcher::Scans;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
@@ -11,7 +10,7 @@ use xsan_api::ApiError;
 use xsan_cluster::Member;
 use xsan_cluster::report::FrozenGuest;
 use xsan_control::backups::verification;
-use xsan_env::Mutex;
+use xsan_env::{Moment, Mutex};
 use xsan_serving::Serving;
 use xsan_types::ErrorKind;
 
@@ -26,6 +25,21 @@ pub struct Scheduler {
     pub(crate) inherited: Vec<Task>,
     /// A task owns its meter.
     pub(crate) meters: Mutex<BTreeMap<Task, Weak<Meter>>>,
+}
+
+/// The guests that a scan could not read, each with the cause; `None` if the host has no hypervisor.
+pub(crate) type Scanned = Result<Option<BTreeMap<String, String>>, ApiError>;
+
+/// The scans of this host.
+#[derive(Default)]
+pub(crate) struct Scans {
+    pub turn: tokio::sync::Mutex<()>,
+    /// When the last one began, and its result.
+    pub last: Mutex<Option<(Moment, Scanned)>>,
+}
+
+pub(crate) fn describe(error: &ApiError) -> String {
+    error.next_step.as_ref().map_or_else(|| error.message.clone(), |advice| format!("{} ({advice})", error.message))
 }
 
 /// An attempt to run a schedule, or to verify its backups.

@@ -76,13 +76,16 @@ pub(crate) async fn open(runner: &dyn Runner, destination: &Destination, may_cre
     }
 }
 
+/// A status, and the metadata from before it was computed.
+type KnownStatus = (Arc<raft_meta::MetaState>, Arc<xsan_api::ClusterStatus>);
+
 /// The [`Runner`] of a daemon.
 pub struct SystemRunner {
     pub(crate) env: Env,
     pub(crate) admin_socket: PathBuf,
     cluster: ClusterId,
     key_reads: Arc<Semaphore>,
-    pub(crate) status: crate::hypervisor::KnownStatus,
+    pub(crate) status: tokio::sync::Mutex<Option<KnownStatus>>,
 }
 
 impl SystemRunner {

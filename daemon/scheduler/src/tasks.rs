@@ -1,9 +1,9 @@
 //! Runs one attempt, and records its outcome. The job runner decides when (docs/design/management.md#jobs).
 
-use crate::attempt::{Attempt, Outcome, describe};
+use crate::attempt::{Attempt, Outcome};
 use crate::meter::Meter;
 use crate::runner::Runner;
-use crate::scheduler::{Scheduler, Task};
+use crate::scheduler::{Scheduler, Task, describe};
 use crate::{leader, run, sources, verifier};
 use futures::FutureExt;
 use raft_meta::{BackupCommand, BackupSchedule, Name};

@@ -1,8 +1,7 @@
 //! Keeps the records of guests current (docs/design/guests.md#guest-records). Everything that reads a guest does it here.
 
-use crate::attempt::describe;
 use crate::guests::{Detail, no_response};
-use crate::scheduler::Scheduler;
+use crate::scheduler::{Scanned, Scheduler, describe};
 use futures::future::join_all;
 use raft_meta::format::GUESTS_SINCE;
 use raft_meta::{MetaError, MetaState, Transaction};
@@ -18,7 +17,7 @@ use xsan_cluster::guests::{Definition, GuestId, GuestRecord, Parts};
 use xsan_cluster::maps::node_name;
 use xsan_control::guests::garbage;
 use xsan_control::guests::records::{self, Sighting, is_on};
-use xsan_env::{Moment, Mutex};
+use xsan_env::Moment;
 use xsan_types::{ErrorKind, NodeId};
 
 const SCAN_EVERY: Duration = Duration::from_secs(60);
@@ -32,21 +31,10 @@ const TRIES: usize = 4;
 /// The most omissions that are recorded for a guest.
 pub(crate) const OMISSIONS_MAX: usize = 32;
 
-/// The guests that a scan could not read, each with the cause; `None` if the host has no hypervisor.
-pub(crate) type Scanned = Result<Option<BTreeMap<String, String>>, ApiError>;
-
 /// Asks a host to read all its guests now.
 #[derive(Serialize, Deserialize)]
 pub struct ScanGuests {}
 xsan_cluster::request!(ScanGuests -> Scanned);
-
-/// The scans of this host.
-#[derive(Default)]
-pub(crate) struct Scans {
-    turn: tokio::sync::Mutex<()>,
-    /// When the last one began, and its result.
-    last: Mutex<Option<(Moment, Scanned)>>,
-}
 
 /// A guest as its current host has just described it, with its files.
 #[derive(Clone, Debug)]

@@ -234,6 +234,15 @@ fn all_guests_fail_over_with_their_files_and_an_undeleted_disk_returns() {
     assert_eq!(east.ok("replication show dr")["groups"], json!(["dr-web"]));
     assert_eq!(west.ok("volume list").as_array().map(Vec::len), Some(2), "the state is hidden at the replica too");
 
+    east.write("web.broken", "");
+    eventually("the replica knows that the state is older than the disks", || {
+        assert!(io(&east, "sys", "write 1M 4k"));
+        let group = west.ok("replication show dr-web");
+        let is_marked =
+            group["points"].as_array().and_then(|all| all.last()).is_some_and(|it| it["omissions"][0].is_string());
+        is_marked.ok_or_else(|| group.to_string())
+    });
+    east.remove("web.broken");
     east.ok("volume delete data --yes --with-snapshots");
     assert_eq!(protection(&east, "web").0, "partial");
     east.ok("volume restore data");
@@ -243,6 +252,7 @@ fn all_guests_fail_over_with_their_files_and_an_undeleted_disk_returns() {
     east.ok("replication demote dr-web");
     west.ok("replication promote dr-web");
     west.ok("replication define dr-web");
+    assert_eq!((west.run("replication define dr-web").code, east.run("virt snapshot web").code), (5, 2));
     let file = |site: &Site, name: &str| site.read(&format!("{name}.xml"));
     assert!(file(&west, "web").contains(UUID) && file(&west, "web").contains("hunter2"), "{}", file(&west, "web"));
     assert!(has_content(&west, "sys", 2) && has_content(&west, "data", 2), "{}", file(&west, "web"));

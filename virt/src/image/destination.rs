@@ -75,7 +75,7 @@ impl Destination {
         (backup, original): (u128, Original),
     ) -> Result<Self, Error> {
         let mut mark = new_mark("restore", None);
-        mark.token = backup_bits(backup) << ATTEMPT_BITS | mark.token % (1 << ATTEMPT_BITS);
+        mark.token = (backup_bits(backup) << ATTEMPT_BITS) | (mark.token % (1 << ATTEMPT_BITS));
         let left =
             client.volume(name).await.ok().filter(|volume| volume.size == size && Self::is_left_by(volume, backup));
         let Some(old) = left.and_then(|volume| volume.incomplete) else {

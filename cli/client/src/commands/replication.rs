@@ -101,7 +101,7 @@ pub enum ReplicationCommand {
     Promote(failover::PromoteArgs),
     /// Define the guest of a group on this host, with its UEFI variables and TPM state.
     ///
-    /// If the host has it already, as after a failback, it must be shut off, and is updated. It is not started.
+    /// After a failback, the host may have it already. It must then be shut off, and is updated. It is not started.
     #[command(after_help = "Examples:
   xsan replication define shop
   xsan replication define shop --suffix -test     # a copy, on the clones of `xsan replication test`")]

@@ -72,7 +72,10 @@ pub(super) async fn run(client: &Client, args: RollbackArgs, output: Output) -> 
     };
     let mut restore = None;
     if let Some(stored) = stored {
-        let later = guest.disks.iter().filter(|disk| stored.disks.iter().all(|(_, volume)| *volume != disk.volume));
+        let later = guest
+            .disks
+            .iter()
+            .filter(|disk| !disk.is_missing && stored.disks.iter().all(|(_, volume)| *volume != disk.volume));
         later.for_each(|disk| {
             output::remark(&format!("volume {} is not in the point; it is detached and kept", disk.volume))
         });
@@ -98,6 +101,7 @@ pub(super) async fn run(client: &Client, args: RollbackArgs, output: Output) -> 
     rest.await
         .map_err(|error| error.and(&format!("the guest cannot start until you repeat the command, or run `{undo}`")))?;
     let value = json!({ "guest": name, "point": point, "before": begun.before });
-    output::done(output, &value, &format!("guest {name} rolled back to {time}; `{undo}` undoes that"));
+    let undo = if point == begun.before { String::new() } else { format!("; `{undo}` undoes that") };
+    output::done(output, &value, &format!("guest {name} rolled back to {time}{undo}"));
     Ok(())
 }

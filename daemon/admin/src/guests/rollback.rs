@@ -163,6 +163,11 @@ async fn roll_back(admin: &Admin, name: &str, request: BeginRollback) -> Result<
         }
     };
     let (token, known) = (id.0 & GUEST_BITS | admin.cluster.env().random() >> 44, marked(&view, id));
+    // Without a marked volume, nothing would keep the guest from starting between two instants.
+    if volumes.is_empty() && known.is_empty() {
+        let text = "the recovery point has no volume that could be rolled back";
+        return Err(refused(ErrorKind::Invalid, text, "choose another one").into());
+    }
     serving.expect_writer(token, None);
     let before = if known.is_empty() {
         keep_and_mark(admin, &guest, &volumes, token).await?

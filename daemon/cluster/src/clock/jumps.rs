@@ -1,7 +1,7 @@
 //! The recent jumps of the cluster's time, and how much more retention keeps because of them (docs/design/metadata.md#the-clusters-time).
 //! Pure.
 
-use crate::schedule::Rule;
+use crate::rule::Rule;
 use serde::{Deserialize, Serialize};
 
 const DAY_MILLIS: u64 = 86_400_000;

@@ -10,7 +10,7 @@ pub use jumps::Jumps;
 pub use keeper::RecordedTime;
 
 use crate::member::Member;
-use crate::schedule::{Rule, rule_of};
+use crate::rule::{Rule, rule_of};
 use crate::{ClusterError, refused};
 use raft_meta::{MetaState, NodeState, ScheduleId, Transaction};
 use serde::{Deserialize, Serialize};

@@ -90,7 +90,7 @@ pub fn evidence<'a>(
             }
             let (guest, owner) = (subject.id(), subject.id().or(Some(GuestId(schedule.id.into()))));
             let (kind, plan, place, point) = if settings.is_local() {
-                let point = local.get(&(owner, Some(schedule.id))).map(|point| point.remaining(view));
+                let point = local.get(&(owner, Some(schedule.id))).map(|point| present(view, point));
                 (PointKind::Snapshot, info.selection(), None, point)
             } else {
                 let point = PointKey::of_backup(schedule.id, guest).get(view).or_else(|| undescribed(view, schedule));
@@ -109,11 +109,16 @@ pub fn evidence<'a>(
         place: None,
         guest: *guest,
         volumes: BTreeSet::new(),
-        point: Some(point.remaining(view)),
+        point: Some(present(view, point)),
         late_seconds: None,
         is_working: false,
     }));
     all
+}
+
+/// What is left of a point in snapshots. A part that was deleted since is no obstacle for the next point.
+fn present(view: &MetaState, point: &Point) -> Point {
+    Point { omissions: point.omissions.clone(), ..point.remaining(view) }
 }
 
 /// Release 0.3.0 does not record what its backups contain.

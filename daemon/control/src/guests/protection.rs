@@ -12,6 +12,7 @@ use xsan_cluster::guests::{GuestId, GuestRecord};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::points::{Doubt, Evidence, Point};
 use xsan_cluster::report::Facts;
+use xsan_types::VolumeId;
 
 /// Something that a guest uses and a point lacks.
 pub(super) struct Gap {
@@ -126,6 +127,16 @@ fn summary(plans: &[(Coverage, &Evidence)], staleness: Option<String>) -> (Prote
     (best.protection, reason)
 }
 
+/// Why a guest with this volume cannot start, and gets no recovery points.
+fn obstacle(view: &MetaState, volume: VolumeId) -> Option<String> {
+    let replica = view.replicated(volume).filter(|it| it.is_replica);
+    let standby = replica.map(|it| format!("it cannot start: this site is not the primary of group {}", it.group));
+    standby.or_else(|| {
+        let mark = view.incomplete(volume).filter(|mark| mark.operation == xsan_api::GUEST_ROLLBACK);
+        mark.map(|_| "it cannot start: a rollback has not finished; see `xsan health`".to_owned())
+    })
+}
+
 /// Adds the guests to a status, and returns their problems. `evidence` is that of all plans.
 pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) -> Vec<Problem> {
     let (view, mut problems, mut waiting) = (&*facts.view, Vec::new(), Vec::new());
@@ -152,7 +163,10 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) 
             plans.push((coverage, one));
         }
         let own = BTreeSet::from_iter(guest.parts.disks.iter().map(|(_, name)| name.as_str()));
-        if !lasting.is_empty() {
+        let obstacle = guest.parts.volumes(view).find_map(|volume| obstacle(view, volume));
+        if obstacle.is_some() {
+            // Replication and the incomplete volumes have problems of their own.
+        } else if !lasting.is_empty() {
             let message = format!("guest {} is not fully protected: {}", guest.name, lasting.join("; "));
             let advice =
                 format!("correct that, or protect it by other means; see `{}`", command!("virt show {}", guest.name));
@@ -182,7 +196,7 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) 
             size: own().map(|volume| volume.size).sum(),
             live_bytes: own().map(|volume| volume.live_bytes).sum(),
             protection,
-            reason,
+            reason: obstacle.or(reason),
             plans: plans.into_iter().map(|(coverage, _)| coverage).collect(),
         });
     }
@@ -192,8 +206,7 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) 
         let (count, listed) =
             (counted(waiting.len(), "guest"), names(&Vec::from_iter(waiting.iter().map(String::as_str))));
         let message = format!("the next run will cover what is new in {count}: {listed}");
-        let advice =
-            "`xsan virt show GUEST` lists what is missing; `xsan backup schedule run NAME` runs a schedule now";
+        let advice = "wait for it; `xsan virt show GUEST` lists what is missing, and in which plan";
         problems.push(Problem::new(HealthCode::PROTECTION_GAP, Severity::Info, "cluster", message, advice));
     }
     problems

@@ -1,5 +1,6 @@
 //! The volumes that a group has now (docs/design/replication.md#members).
 
+use crate::limits::is_free;
 use crate::protocol::sanitized;
 use crate::records::Description;
 use crate::records::{
@@ -66,11 +67,6 @@ pub(crate) async fn select(site: &Site, name: &str, group: &Group) -> Result<Sel
             Ok(Selected { unfound: Some(Unfound(sanitized(&why))), ..known })
         }
     }
-}
-
-/// Whether a volume may join the group `name`.
-pub(crate) fn is_free(view: &MetaState, name: &str, volume: VolumeId) -> bool {
-    view.replicated(volume).map_or(view.incomplete(volume).is_none(), |it| it.group == name)
 }
 
 impl Selected {

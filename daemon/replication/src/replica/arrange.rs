@@ -1,9 +1,10 @@
 //! Gives a replica the volumes, names, labels and definition of its primary (docs/design/replication.md#members).
 
 use super::Runner;
-use crate::protocol::{Offer, OfferedVolume};
+use crate::protocol::{Offer, OfferedVolume, sanitized};
 use crate::records::{
-    DEFINITION_BYTES_MAX, Group, Guest, Member, Named, Peer, Point, PointId, VOLUMES_MAX, name_at, volume_name,
+    DEFINITION_BYTES_MAX, Description, Group, Guest, Member, Named, Peer, Point, PointId, VOLUMES_MAX, name_at,
+    volume_name,
 };
 use crate::{Result, definitions, invalid, refused};
 use lsm_block::volume::SIZE_MAX;
@@ -175,6 +176,10 @@ impl Runner {
             definitions::replace(view, &mut records, (&self.name, group), Some(guest), Some(offer.point))?;
         }
         batch.push(records);
+        // Only the first cause is kept, which bounds the record of a long history.
+        let omissions =
+            offer.omissions.iter().take(1).map(|text| sanitized(text).chars().take(100).collect()).collect();
+        group.marks.descriptions.insert(offer.point, Description { omissions, ..Description::default() });
         group.marks.omitted.retain(|key, _| offer.volumes.iter().any(|offered| offered.key == *key));
         // Its own later points are in the snapshots of what has diverged.
         group.points.retain(|point| point.received_millis.is_some() || point.id == offer.point);

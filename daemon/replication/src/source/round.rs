@@ -245,6 +245,7 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
         is_last: group.role == Role::Demoted { last: Some(point.id) },
         volumes: point.pins.iter().map(volume).collect::<Option<_>>().ok_or_else(overtaken)?,
         guest,
+        omissions: group.marks.omissions(point.id),
         can_compare: group.marks.report.is_some() && view.version() >= GUESTS_SINCE,
     })
 }

@@ -84,9 +84,23 @@ pub(super) async fn prune(
         confirm(args.yes, &format!("Delete {}{lost}? This cannot be undone.", count_of(&prune)))?;
     }
     let pruned = prune.run(&store).await.map_err(|error| store.error(&error))?;
+    // A rule keeps the newest backups, but named ones may be those that protect a guest.
+    if let Some(client) = client.filter(|_| !args.backups.is_empty()) {
+        recheck(client, &Vec::from_iter(list.backups.iter().filter(|it| prune.backups.contains(&it.id)))).await;
+    }
     let staying: Vec<_> = list.backups.iter().filter(|one| filter(one) && !prune.backups.contains(&one.id)).collect();
     print(&prune, pruned, store.repository.keeps_deleted(), warn_of_damage(&staying, list, &store.commands), output);
     Ok(())
+}
+
+/// Has the schedules that have lost backups verify theirs. Without a daemon, their hourly check finds the loss.
+async fn recheck(client: &Client, deleted: &[&Backup]) {
+    for schedule in client.list_backup_schedules().await.unwrap_or_default() {
+        let prefix = format!("{}#", schedule.label);
+        if deleted.iter().filter_map(|backup| backup.label.as_ref()).any(|label| label.starts_with(&prefix)) {
+            drop(client.verify_backup_schedule(&schedule.name).await);
+        }
+    }
 }
 
 fn count_of(prune: &Prune) -> String {

@@ -49,7 +49,8 @@ pub struct DefineArgs {
 
 pub(super) async fn define(client: &Client, args: DefineArgs, output: Output) -> Result<(), Failure> {
     let DefineArgs { group: GroupName { name }, suffix, point, copy } = args;
-    if suffix.is_none() && client.show_group(&name).await?.role != ReplicationRole::Primary {
+    let group = client.show_group(&name).await?;
+    if suffix.is_none() && group.role != ReplicationRole::Primary {
         let advice = format!(
             "run `{}` first, or `{}`",
             command!("replication promote {}", name),
@@ -62,6 +63,19 @@ pub(super) async fn define(client: &Client, args: DefineArgs, output: Output) ->
     let (status, copy) =
         (client.status().await?, suffix.map(|suffix| copy.unwrap_or(format!("{}{suffix}", stored.name))));
     let in_place = copy.is_none() && stored.is_defined_here(&status).await?;
+    // Except after a failover, the hypervisor has a newer state than the last round has stored.
+    if copy.is_none() && !group.awaits_guest {
+        if in_place {
+            let message = format!(
+                "guest {} is already defined here, and its state is newer than that of group {name}",
+                stored.name
+            );
+            return Err(refused("exists", message, "start it as it is"));
+        }
+        output::warning!(
+            "the definition, the UEFI variables and the TPM state are those of the last round, and may be older than the disks"
+        );
+    }
     let options = GuestRestoreOptions { name: copy, volumes_exist: true, in_place, ..GuestRestoreOptions::default() };
     let mut restore = GuestRestore::plan(&status, &stored, &options).await?;
     restore.define(client, &restore.definition(client).await?).await?;
