@@ -132,8 +132,11 @@ impl Scheduler {
             Err(error) if is_required => return Err(error),
             // A guest whose agent hangs must not stop the snapshots of its volumes.
             Err(error) => {
-                if group.volume_names(&*self.member.newest_view().await?).is_err() {
-                    group.create(&self.serving).await?;
+                if group.volume_names(&*self.member.newest_view().await?).is_err()
+                    && let Err(failed) = group.create(&self.serving).await
+                {
+                    // A host that has only lost its connection may have created them meanwhile.
+                    group.volume_names(&*self.member.newest_view().await?).map_err(|_| failed)?;
                 }
                 (Consistency::Crash, Some(error))
             }

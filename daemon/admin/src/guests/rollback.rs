@@ -166,7 +166,7 @@ async fn roll_back(admin: &Admin, name: &str, request: BeginRollback) -> Result<
     // Without a marked volume, nothing would keep the guest from starting between two instants.
     if volumes.is_empty() && known.is_empty() {
         let text = "the recovery point has no volume that could be rolled back";
-        return Err(refused(ErrorKind::Invalid, text, "choose another one").into());
+        return Err(refused(ErrorKind::Invalid, text, "choose another one"));
     }
     serving.expect_writer(token, None);
     let before = if known.is_empty() {

@@ -75,9 +75,7 @@ pub fn evidence<'a>(
     }
     let mut all = Vec::new();
     for (info, schedule) in infos.filter_map(|it| Some((it, view.backup_schedules.get(it.name.as_str())?))) {
-        let failed = BTreeSet::from_iter(
-            GuestRun::all(view, schedule.id).into_iter().filter_map(|it| it.error.and(Some(it.name))),
-        );
+        let series = BTreeMap::from_iter(GuestRun::all(view, schedule.id).into_iter().map(|it| (it.name.clone(), it)));
         let (zone, settings) = (Zone::of_backups(view, schedule.id), &schedule.settings);
         let (offset, every) = (u64::from(settings.offset_seconds) * 1000, settings.rule.every_seconds.max(1));
         let lateness = |point: &Point| {
@@ -89,14 +87,18 @@ pub fn evidence<'a>(
                 continue;
             }
             let (guest, owner) = (subject.id(), subject.id().or(Some(GuestId(schedule.id.into()))));
+            let own = series.get(&subject.name);
             let (kind, plan, place, point) = if settings.is_local() {
                 let point = local.get(&(owner, Some(schedule.id))).map(|point| present(view, point));
                 (PointKind::Snapshot, info.selection(), None, point)
             } else {
-                let point = PointKey::of_backup(schedule.id, guest).get(view).or_else(|| undescribed(view, schedule));
+                let has_backup = !info.all_guests || own.is_some_and(|it| it.success.is_some());
+                let point = PointKey::of_backup(schedule.id, guest).get(view);
+                let point = point.or_else(|| undescribed(view, schedule).filter(|_| has_backup));
                 (PointKind::Backup, info.name.clone(), Some(info.place.clone()), point)
             };
-            let has_failed = if info.all_guests { failed.contains(&subject.name) } else { info.last_failure.is_some() };
+            let has_failed =
+                if info.all_guests { own.is_some_and(|it| it.error.is_some()) } else { info.last_failure.is_some() };
             let late_seconds = point.as_ref().filter(|_| !settings.is_local()).and_then(lateness);
             let (volumes, is_working) = (subject.listed, !has_failed && info.late_seconds.is_none());
             all.push(Evidence { kind, plan, place, guest, volumes, point, late_seconds, is_working });

@@ -49,7 +49,7 @@ pub(super) fn group(group: &ReplicationInfo) {
         ("state", Some(group.state_in_text())),
         ("next step", group.next_step.clone()),
         ("diverged", listed(&group.diverged)),
-        ("retention", Some(retention).filter(|_| !group.all_guests)),
+        ("retention", (!group.all_guests).then_some(retention)),
     ];
     for (label, value) in lines {
         value.inspect(|value| line!("{label:<11}{value}"));
