@@ -100,9 +100,10 @@ impl Scheduler {
                 group.volumes.iter().all(|it| view.snapshot_named(*it, name).is_none())
                     && points.iter().all(|(_, it)| it.name != name)
             };
-            let (prefix, schedule) =
-                if let Author::Schedule(id) = author { (SCHEDULED_POINT, Some(id)) } else { ("", None) };
-            let stem = format!("{prefix}{}", name_of_time(created_millis));
+            let (time, schedule) =
+                (name_of_time(created_millis), if let Author::Schedule(id) = author { Some(id) } else { None });
+            // Two schedules may have the same volumes, and run in the same second.
+            let stem = schedule.map_or(time.clone(), |id| format!("{SCHEDULED_POINT}{time}-s{id}"));
             group.name = match author {
                 Author::User(Some(name)) if is_free(name) => name.parse::<Name>()?.to_string(),
                 Author::User(Some(name)) => {

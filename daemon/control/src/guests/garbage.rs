@@ -19,7 +19,10 @@ const UNDEFINED_MILLIS_MAX: u64 = 7 * 86_400_000;
 /// Deletes a point with its snapshots; `None` while one of them is locked or mapped, or a rollback may need it.
 pub fn deletion(view: &MetaState, key: &PointKey, point: &Point, now_millis: u64) -> Option<Command> {
     let (mut batch, mut records) = (Batch::default(), Transaction::default());
-    for &volume in point.volumes.keys() {
+    // Its snapshots are created together. If only some volumes have one of its name, that is somebody else's.
+    let lacks = |volume: &VolumeId| view.volume(*volume).is_some() && point.snapshot(view, *volume).is_none();
+    let has_snapshots = !point.is_pending() || !point.volumes.keys().any(lacks);
+    for &volume in point.volumes.keys().filter(|_| has_snapshots) {
         let Some(snapshot) = point.snapshot(view, volume) else { continue };
         let (name, (pin, _)) = (&snapshot.name, view.snapshot_named(volume, &point.name)?);
         if snapshot.locked_until_millis > now_millis || snapshot_device(view, volume, Some(name.as_str())).is_some() {
