@@ -12,7 +12,7 @@ pub(crate) const OFFERED_FOR: Duration = Duration::from_secs(10 * 60);
 struct Offer {
     made: Moment,
     /// The process that has taken it. It may come again, because its first attempt can fail.
-    taker: Option<i32>,
+    holder: Option<i32>,
 }
 
 /// The offers of a host, by the volume and the guest. One without a guest is for the first confined process.
@@ -24,7 +24,7 @@ impl Offers {
     pub fn make(&self, volume: VolumeId, guest: Option<String>, now: Moment) {
         let mut offers = self.0.lock();
         offers.retain(|_, offer| now.since(offer.made) < OFFERED_FOR);
-        offers.insert((volume, guest), Offer { made: now, taker: None });
+        offers.insert((volume, guest), Offer { made: now, holder: None });
     }
 
     /// Ends an offer. A process that has opened the volume keeps it.
@@ -37,10 +37,10 @@ impl Offers {
         let mut offers = self.0.lock();
         [process.guest_name().cloned(), None].into_iter().any(|guest| {
             let is_open = |offer: &&mut Offer| {
-                now.since(offer.made) < OFFERED_FOR && offer.taker.is_none_or(|taker| taker == process.pid)
+                now.since(offer.made) < OFFERED_FOR && offer.holder.is_none_or(|holder| holder == process.pid)
             };
             let Some(offer) = offers.get_mut(&(volume, guest)).filter(is_open) else { return false };
-            offer.taker = offer.taker.or(takes.then_some(process.pid));
+            offer.holder = offer.holder.or(takes.then_some(process.pid));
             true
         })
     }

@@ -127,7 +127,7 @@ struct Relief {
     releases: Vec<PointId>,
 }
 
-/// Decides what gives way in a tight pool: half-written data first, and then points.
+/// Decides what is freed in a nearly full pool: half-written data first, and then points.
 async fn relieve<'a>(
     serving: &Serving,
     (view, groups): (&MetaState, &[(&'a str, Group)]),
@@ -153,14 +153,14 @@ async fn relieve<'a>(
     });
     let (mut candidates, mut sizes) = (Vec::new(), Vec::new());
     for (name, group) in groups.iter().filter(|(_, group)| pools_of(view, group).contains(&pool)) {
-        let gives_way = match group.role {
+        let may_release = match group.role {
             Role::Primary => true,
             Role::Demoted { .. } => false,
             Role::Replica { .. } => has_guests && space.is_below(REPLICA_PERCENT) && largest.is_none(),
         };
         let is_reached = Peer::get(view, &group.peer).is_ok_and(|peer| peer.is_some_and(|peer| peer.is_reached));
         let (all, first) = holds(group, is_full, is_reached);
-        if gives_way && !all.is_empty() {
+        if may_release && !all.is_empty() {
             let bytes = held_bytes(serving, view, (group, &all, pool), snapshot_bytes).await;
             sizes.push((*name, bytes));
             candidates.push((*name, first, is_full && (bytes > 0 || group.role == Role::Primary)));

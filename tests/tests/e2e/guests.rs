@@ -256,4 +256,14 @@ fn all_guests_fail_over_with_their_files_and_an_undeleted_disk_returns() {
     let file = |site: &Site, name: &str| site.read(&format!("{name}.xml"));
     assert!(file(&west, "web").contains(UUID) && file(&west, "web").contains("hunter2"), "{}", file(&west, "web"));
     assert!(has_content(&west, "sys", 2) && has_content(&west, "data", 2), "{}", file(&west, "web"));
+
+    // A failback replaces the files that the first site still has, and keeps them in a point.
+    fill(&west, &["sys", "data"], 3);
+    west.ok("replication demote dr-web");
+    east.ok("replication promote dr-web");
+    east.ok("replication define dr-web");
+    assert!(has_content(&east, "sys", 3));
+    let kept = points(&east).pop().expect("a point");
+    east.ok(&format!("virt rollback web {} --yes", kept["name"].as_str().expect("a name")));
+    assert!(east.read(TPM).starts_with("version 2 "));
 }

@@ -79,8 +79,9 @@ fn name_of(view: &MetaState, volume: VolumeId) -> Option<String> {
 }
 
 fn shown(view: &MetaState, point: &Point) -> GuestPoint {
-    let Point { name, created_millis, schedule, consistency, volumes, has_definition, omissions, .. } =
+    let Point { name, created_millis, schedule, consistency, volumes, has_definition, mut omissions, suspect, .. } =
         point.remaining(view);
+    omissions.extend(suspect.into_iter().filter_map(|it| Some(format!("volume {} was suspect", name_of(view, it)?))));
     let is_scheduled = view.backup_schedules.values().any(|it| Some(it.id) == schedule);
     let volumes = volumes.into_keys().filter_map(|volume| name_of(view, volume)).collect();
     GuestPoint { name, created_millis, is_scheduled, consistency, volumes, has_definition, omissions }

@@ -78,7 +78,18 @@ pub(super) async fn define(client: &Client, args: DefineArgs, output: Output) ->
     }
     let options = GuestRestoreOptions { name: copy, volumes_exist: true, in_place, ..GuestRestoreOptions::default() };
     let mut restore = GuestRestore::plan(&status, &stored, &options).await?;
-    restore.define(client, &restore.definition(client).await?).await?;
+    let definition = restore.definition(client).await?;
+    // The guest may have run here since the failover without a round having noticed it.
+    if in_place && !stored.files.is_empty() {
+        let kept = client.create_guest_point(&restore.name, &Default::default()).await?;
+        if !kept.has_definition {
+            let message = format!("the present state of the guest cannot be kept: {}", kept.omissions.join(", "));
+            return Err(refused("unavailable", message, "correct that, and repeat the command"));
+        }
+        let delete = command!("virt delete-snapshot {} {}", restore.name, kept.name);
+        output::remark(&format!("its previous state is kept as recovery point {}; `{delete}` deletes that", kept.name));
+    }
+    restore.define(client, &definition).await?;
     restore.warnings.iter().for_each(|warning| output::warning!("{warning}"));
     if !restore.is_copy {
         // From now on, the group takes the definition and the files from this site.
