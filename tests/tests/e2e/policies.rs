@@ -136,8 +136,9 @@ fn what_fits_only_when_it_is_compressed_is_imported_and_restored() {
     assert_eq!(cluster.ok(&["volume", "import", &image, "vm1", "--policy", "small"])["policy"], "small");
     cluster.ok(&["backup", "create", "vm1", "--to", &place]);
     let restore = ["backup", "restore", "vm1", "vm2", "--from", &place];
-    assert!(cluster.run(&restore).stderr.contains("--policy NAME"));
-    assert_eq!(cluster.ok(&[&restore[..], &["--policy", "small"]].concat())["policy"], "small");
+    cluster.ok(&["policy", "create", "plain", "--no-compress"]);
+    assert!(cluster.run(&[&restore[..], &["--policy", "plain"]].concat()).stderr.contains("--policy NAME"));
+    assert_eq!(cluster.ok(&restore)["policy"], "small");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
