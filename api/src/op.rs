@@ -307,7 +307,8 @@ operations! {
     /// Stop replicating a group
     DELETE "/v1/replication/groups/{name}" delete_group(name) -> Done, Admin;
     /// Give up the role of the primary
-    POST "/v1/replication/groups/{name}/demote" demote_group(name) -> ReplicationInfo, Admin.guarded(Guard::Caller);
+    POST "/v1/replication/groups/{name}/demote" demote_group(name) ? DemoteQuery -> ReplicationInfo,
+        Admin.guarded(Guard::Caller);
     /// Make this site the primary
     POST "/v1/replication/groups/{name}/promote" promote_group(name; PromoteReplication) -> ReplicationInfo,
         Admin.guarded(Guard::Caller).audits("point");

@@ -160,10 +160,10 @@ pub struct ReplicationInfo {
     pub guest: Option<String>,
     /// The disks of that guest that are no volumes of this cluster. Only in the response that creates the group.
     pub skipped_disks: Vec<String>,
-    /// The guest has not been defined or run at this site since that was a replica.
+    /// The guest has neither run nor been updated at this site since its promotion.
     #[serde(default)]
     pub awaits_guest: bool,
-    /// Why the other site will not get all of the guest's present state. Only in the response to a demotion.
+    /// Why the other site will not get all of the guest's present state. Only in the response to a demotion that has accepted that.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omissions: Vec<String>,
     /// The time between two rounds.
@@ -241,6 +241,15 @@ pub struct ReplicationTransfer {
     pub total_bytes: u64,
     /// The time left, if the rest of the volumes is like this part.
     pub eta_seconds: Option<u64>,
+}
+
+/// What a demotion may give up.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct DemoteQuery {
+    /// Continue although the other site will not get all of the guest's present state.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub accept_data_loss: bool,
 }
 
 /// Makes this site the primary of a group.

@@ -84,6 +84,16 @@ pub fn identity_of(platform: Platform, name: &str, definition: &str) -> String {
     identity.unwrap_or_else(|| name.to_owned())
 }
 
+/// The name and the identity of the guest that a definition describes. One of Proxmox VE lacks its `number`.
+pub fn described_by(definition: &str, number: &str) -> (String, String) {
+    let (platform, name) = match Firmware::of(definition) {
+        Ok(firmware) => (Platform::Libvirt, firmware.name),
+        Err(_) => (Platform::Proxmox, number.to_owned()),
+    };
+    let identity = identity_of(platform, &name, definition);
+    (name, identity)
+}
+
 impl Guest {
     pub(crate) fn new(platform: Platform, name: String, definition: String) -> Self {
         Self { name, definition, is_proxmox: platform == Platform::Proxmox, ..Self::default() }

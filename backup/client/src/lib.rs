@@ -29,7 +29,7 @@ mod verify;
 
 pub use commands::Commands;
 pub use create::{CreateOptions, create};
-pub use guest::{Guest, GuestVolume, MisnamedDisk, identity_of};
+pub use guest::{Guest, GuestVolume, MisnamedDisk, described_by, identity_of};
 pub use guest_backup::{GuestOptions, back_up_guest, list_guests, snapshot_guest};
 pub use guest_restore::{GuestRestore, GuestRestoreOptions, StoredGuest, adapt_definition};
 pub use locks::{lock_mode, lock_policy};

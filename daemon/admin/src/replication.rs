@@ -14,8 +14,9 @@ use std::time::Duration;
 use xsan_access::defaults::Content;
 use xsan_api::op;
 use xsan_api::{
-    AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, Done, GuestDefinition, InviteSite, Labels,
-    PointQuery, PromoteReplication, ReplicationInfo, SiteInfo, SiteInvitation, TestReplication, TestedReplication,
+    AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, DemoteQuery, Done, GuestDefinition,
+    InviteSite, Labels, PointQuery, PromoteReplication, ReplicationInfo, SiteInfo, SiteInvitation, TestReplication,
+    TestedReplication,
 };
 use xsan_cluster::capacity::PoolCapacity;
 use xsan_cluster::redundancy::Known;
@@ -142,11 +143,11 @@ async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     done(groups::finish_deletion(site, &name).await)
 }
 
-async fn demote(admin: Admin, Path(name): Path<String>) -> Answer<ReplicationInfo> {
+async fn demote(admin: Admin, Path(name): Path<String>, Query(query): Query<DemoteQuery>) -> Answer<ReplicationInfo> {
     let site = site(&admin)?;
     // The response says whether the peer can take over.
     let contact = groups::refresh(site, &name).await?;
-    let unused = groups::check_unused(site, &name).await?;
+    let unused = groups::prepare_demotion(site, &name, query.accept_data_loss).await?;
     let mut demoted = commit(&admin, &name, |view, batch| groups::demote(site, view, batch, &name, &unused)).await?;
     demoted.peer_role.take_if(|_| contact.is_err());
     demoted.omissions = unused.omissions();

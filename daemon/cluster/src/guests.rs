@@ -59,8 +59,8 @@ pub struct GuestRecord {
     pub node: NodeId,
     /// Its state there.
     pub state: GuestState,
-    /// It was seen running, so `node` is more than the first host that has found it.
-    pub has_run: bool,
+    /// How often it was seen to start or resume. After the first time, `node` is more than the first host that has found it.
+    pub starts: u32,
     /// When it became undefined, in milliseconds since 1970.
     pub undefined_millis: u64,
     /// What holds its state.
@@ -249,7 +249,7 @@ mod tests {
             name: "w".into(),
             node: NodeId(2),
             state: GuestState::Running,
-            has_run: true,
+            starts: 1,
             undefined_millis: 9,
             parts: Parts { disks, has_firmware: true, has_tpm: false, omissions },
             others: [(NodeId(3), ["x".into()].into())].into(),

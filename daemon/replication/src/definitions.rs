@@ -1,9 +1,10 @@
 //! The definition of a group's guest in each recovery point (docs/design/replication.md#members).
 
 use crate::Result;
-use crate::records::{Former, Group, Guest, Named, Point, PointId};
+use crate::records::{Former, Group, Guest, Named, Point, PointId, Selection, Settings};
 use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::{MetaState, Transaction};
+use xsan_cluster::guests::{GuestId, GuestRecord, PlanId};
 
 /// A deletion carries the old value, and a command has at most 1 MiB.
 const RELEASED_AT_ONCE: usize = 8;
@@ -49,4 +50,34 @@ pub(crate) fn release(view: &MetaState, records: &mut Transaction, group: &str, 
     let unneeded =
         formers(view, group).filter(|(_, former)| !kept.iter().any(|point| former.points.contains(&point.id)));
     unneeded.take(RELEASED_AT_ONCE).for_each(|(name, _)| Former::delete(view, records, name));
+}
+
+impl Group {
+    /// The name and the ID of its guest in one of its definitions. The settings may be older or newer than that.
+    pub fn described_by(&self, definition: &str) -> (String, GuestId) {
+        let selected = if let Selection::Guest(name) = &self.settings.selection { name.as_str() } else { "" };
+        let (name, identity) = xsan_scheduler::described_by(definition, selected);
+        (name, GuestId::of(&identity))
+    }
+
+    /// Selects the guest of the point that is promoted, and waits for it to run. The hypervisor may have it under a former name.
+    pub fn await_guest(&mut self, view: &MetaState, records: &mut Transaction, guest: &Guest) {
+        if !matches!(self.settings.selection, Selection::Guest(_)) {
+            return;
+        }
+        let (name, id) = self.described_by(&guest.definition);
+        let (settings, record) = (
+            Settings { selection: Selection::Guest(name.clone()), ..self.settings.clone() },
+            GuestRecord::of(view, id),
+        );
+        if settings.check().is_ok() {
+            self.settings = settings;
+        }
+        // The peer must not be able to select another guest of this site.
+        let is_member = |volume| self.members.values().any(|member| member.volume == volume);
+        if record.as_ref().is_some_and(|it| it.parts.volumes(view).any(is_member)) {
+            PlanId::Group(self.id).bind(view, records, Some((&name, id)));
+        }
+        self.marks.former_starts = Some(record.or_else(|| Some(self.guest(view)?.1)).map_or(0, |it| it.starts));
+    }
 }

@@ -169,15 +169,17 @@ impl Unused {
     }
 }
 
-/// Checks that no client has a volume of a group.
-pub async fn check_unused(site: &Site, name: &str) -> Result<Unused> {
-    let group = Group::find(&site.member().view(), name)?;
+/// Checks that no client has a volume of a group, and stores the state of its guest for the last point.
+pub async fn prepare_demotion(site: &Site, name: &str, accepts_loss: bool) -> Result<Unused> {
+    // A guest that runs after this instant may change its state after it was stored.
+    let before = site.member().view();
+    let group = Group::find(&before, name)?;
     if group.role != Role::Primary {
         return Ok(Unused::default());
     }
-    let (selected, view, mut counters) = (select(site, name, &group).await?, site.member().view(), BTreeMap::new());
+    let (mut selected, view, mut counters) = (select(site, name, &group).await?, site.member().view(), BTreeMap::new());
     for volume in selected.volumes.iter().filter_map(|volume| view.volume(*volume)) {
-        counters.insert(volume.id, view.admissions(volume.id));
+        counters.insert(volume.id, before.admissions(volume.id));
         let in_use = |clients| {
             let message = format!("volume {} is in use by {}", volume.name, xsan_api::text::counted(clients, "client"));
             let next_step =
@@ -186,7 +188,34 @@ pub async fn check_unused(site: &Site, name: &str) -> Result<Unused> {
         };
         site.serving.run_if_unused(volume, in_use, async { Ok(()) }).await?;
     }
-    Ok(Unused(Some(selected), counters))
+    let received = group.point(group.common).filter(|it| it.received_millis.is_some() && group.awaits_guest(&view));
+    if let Some(point) = received
+        && selected.equal(site, &view, point).await?
+    {
+        // The other site gets back what it has sent.
+        selected.description.omissions.clear();
+    }
+    // A peer that is a primary takes nothing from this site.
+    if group.seen.as_ref().is_some_and(|seen| seen.role == Role::Primary) {
+        selected.description.omissions.clear();
+    }
+    if !accepts_loss && !selected.description.omissions.is_empty() {
+        let (peer, causes) = (&group.peer, selected.description.omissions.join("; "));
+        let remedy = match group.awaits_guest(&view) {
+            true => format!(
+                "if the guest has run here, run `{}`, and repeat this",
+                command!("replication set {} --guest NAME", name)
+            ),
+            false => "correct that, and repeat this".to_owned(),
+        };
+        let next_step = format!(
+            "{remedy}; to continue with what earlier rounds have stored, run `{}`",
+            command!("replication demote {} --accept-data-loss", name)
+        );
+        let message = format!("site {peer} would not get all of the guest's present state: {causes}");
+        return Err(refused(ErrorKind::Invalid, message, next_step).with_code(ErrorCode::WouldLoseData));
+    }
+    Ok(Unused(Some(selected.for_demotion()), counters))
 }
 
 /// Closes the volumes of a primary to guests. A replica consents to follow an outdated primary, or gives up a planned promotion.
@@ -315,7 +344,7 @@ pub async fn guest(site: &Site, name: &str, point: Option<&str>) -> Result<Guest
     let volume = |key| point.map_or(group.members.get(&key).map(|it| it.volume), |it| Some(it.pins.get(&key)?.volume));
     let disk = |(target, key)| Some((target, volume_name(view, volume(key)?)?.to_owned()));
     let hypervisor = if definition.trim_start().starts_with('<') { "libvirt" } else { "proxmox" }.to_owned();
-    let name = if let Selection::Guest(guest) = &group.settings.selection { guest.clone() } else { String::new() };
+    let (name, _) = group.described_by(&definition);
     let mut guest = GuestDefinition {
         hypervisor,
         name,

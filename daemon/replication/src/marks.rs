@@ -132,7 +132,7 @@ impl Group {
             .descriptions
             .retain(|id, it| (known.contains(&Some(*id)) || is_received(*id)) && *it != Description::default());
         match self.role.is_replica() {
-            true => Marks { report: None, released: None, lost: [].into(), awaits_guest: true, ..marks },
+            true => Marks { report: None, released: None, lost: [].into(), former_starts: None, ..marks },
             false => marks,
         }
     }

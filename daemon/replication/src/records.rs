@@ -271,8 +271,8 @@ pub(crate) struct Marks {
     pub descriptions: BTreeMap<PointId, Description>,
     /// The members of a primary that were deleted, each with its last name.
     pub lost: BTreeMap<Key, (VolumeId, String)>,
-    /// The guest has not run at this site since it was a replica, so what its hypervisor has may be outdated.
-    pub awaits_guest: bool,
+    /// The starts of the guest at this site before its promotion, until the group has followed that guest.
+    pub former_starts: Option<u32>,
     /// For how many months and years a replica keeps the first point of each.
     pub periods: raft_meta::Periods,
 }
@@ -351,7 +351,7 @@ pub(crate) struct Former {
     pub guest: Option<Guest>,
 }
 
-/// Why the primary's last search for its guest has failed.
+/// Why the primary's last search for its guest has failed, or what a demoted site could not store of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Unfound(pub String);
 
@@ -385,6 +385,11 @@ impl Group {
     pub fn guest(&self, view: &MetaState) -> Option<(GuestId, GuestRecord)> {
         let Selection::Guest(name) = &self.settings.selection else { return None };
         PlanId::Group(self.id).guest(view, name, &self.selected().map(|(_, volume)| volume).collect())
+    }
+
+    /// Whether the guest has neither run here nor been updated since a promotion. Its hypervisor may then have an old state.
+    pub fn awaits_guest(&self, view: &MetaState) -> bool {
+        self.marks.former_starts.is_some_and(|former| self.guest(view).is_none_or(|(_, it)| it.starts <= former))
     }
 
     pub fn new(id: u64, peer: &str, role: Role, settings: Settings, now_millis: u64) -> Self {

@@ -173,7 +173,7 @@ pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64)
         label,
         guest,
         skipped_disks: Vec::new(),
-        awaits_guest: group.marks.awaits_guest,
+        awaits_guest: group.awaits_guest(view),
         omissions: Vec::new(),
         every_seconds: group.settings.every_seconds,
         warn_seconds: group.settings.warn_after_seconds(),

@@ -102,12 +102,12 @@ fn records_keep_their_bytes() {
         )]
         .into(),
         lost: [(7, (VolumeId(4), "v".into()))].into(),
-        awaits_guest: true,
+        former_starts: Some(4),
         periods: raft_meta::Periods { monthly: 3, yearly: 2 },
     };
     let expected =
         ["010201070001000201020406", "010703", "010804", "010705060100", "0101020107000100", "0102060001070809"];
-    let of_guests = ["01020109010001016f", "0107040176", "01", "0302"];
+    let of_guests = ["01020109010001016f", "0107040176", "0104", "0302"];
     assert_eq!(hex(&marks), expected.concat() + &of_guests.concat());
     assert_eq!(hex(&Group { marks, ..group.clone() }), hex(&group), "release 0.3.0 reads this record");
     assert_eq!(hex(&raft_meta::Table::Replication), "21");

@@ -50,3 +50,4 @@ pub use scheduler::{Scheduler, Task};
 pub use state::State;
 pub use system::SystemRunner;
 pub use watcher::Found;
+pub use xsan_backup_client::described_by;

@@ -218,8 +218,7 @@ impl Scheduler {
             let mut read = self.describe_on(node, name, detail).await;
             let id = read.as_ref().ok().map(id_of);
             let record = id.and_then(|id| GuestRecord::of(&before, id));
-            if let (Ok(guest), Detail::WithFiles, Some(GuestRecord { has_run: true, .. })) =
-                (&mut read, detail, &record)
+            if let (Ok(guest), Detail::WithFiles, Some(GuestRecord { starts: 1.., .. })) = (&mut read, detail, &record)
             {
                 guest.expect_files();
             }

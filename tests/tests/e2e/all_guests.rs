@@ -31,6 +31,7 @@ esac
 case $1 in
   domstate) if [ -e "$3.runs" ]; then echo 'running (booted)'; else echo 'shut off (shutdown)'; fi ;;
   dumpxml) cat "$3.xml" ;;
+  domrename) sed "s/<name>$3</<name>$5</" "$3.xml" >renamed && mv renamed "$5.xml" && rm "$3.xml" ;;
   domfsfreeze) echo "freeze $3" >>log; echo 'Froze 1 filesystem(s)' ;;
   domfsthaw) echo "thaw $3" >>log; echo 'Thawed 1 filesystem(s)' ;;
 esac

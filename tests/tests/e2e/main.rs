@@ -76,6 +76,7 @@ mod recover;
 mod reference;
 mod remote;
 mod replicas;
+mod replicated_guests;
 mod replication;
 mod restart;
 mod returns;

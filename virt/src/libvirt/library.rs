@@ -53,6 +53,13 @@ pub async fn define(xml: &str) -> Result<(), Error> {
     call(&connection(default_uri()).await?, move |connect| Domain::define_xml(connect, &xml).map(drop)).await
 }
 
+/// Renames a guest that is shut off.
+pub async fn rename(domain: &str, name: &str) -> Result<(), Error> {
+    let (domain, name) = (domain.to_owned(), name.to_owned());
+    let connection = connection(default_uri()).await?;
+    call(&connection, move |connect| Domain::lookup_by_name(connect, &domain)?.rename(&name, 0).map(drop)).await
+}
+
 /// Connects to `uri`, or to libvirt's default.
 pub async fn open(uri: Option<String>) -> Result<impl Libvirt, Error> {
     connection(uri).await

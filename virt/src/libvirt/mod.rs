@@ -10,9 +10,9 @@ mod library;
 mod virsh;
 
 #[cfg(feature = "libvirt")]
-pub use library::{connect, define, open};
+pub use library::{connect, define, open, rename};
 #[cfg(not(feature = "libvirt"))]
-pub use virsh::{connect, define};
+pub use virsh::{connect, define, rename};
 
 use crate::{Error, error};
 use futures::stream::BoxStream;

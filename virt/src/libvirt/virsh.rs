@@ -21,6 +21,11 @@ pub async fn define(xml: &str) -> Result<(), Error> {
     run(&["define", "--file", "/dev/stdin"], xml).await.map(drop)
 }
 
+/// Renames a guest that is shut off.
+pub async fn rename(domain: &str, name: &str) -> Result<(), Error> {
+    run(&["domrename", "--domain", domain, "--new-name", name], "").await.map(drop)
+}
+
 impl Libvirt for Virsh {
     async fn versions(&self) -> Result<Versions, Error> {
         let output = run(&["version", "--daemon"], "").await?;

@@ -92,7 +92,7 @@ pub enum ReplicationCommand {
     /// Close the volumes of the primary to guests, so that the other site can take over.
     ///
     /// If the other site is a primary already, this one becomes its replica. Writes that only this site has are kept as snapshots.
-    Demote(GroupName),
+    Demote(failover::DemoteArgs),
     /// Make this site the primary. Without --force, the other site must be demoted, and nothing is lost.
     #[command(after_help = "Examples:
   east# xsan replication demote shop
@@ -290,7 +290,7 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
         ReplicationCommand::Test { group, point, suffix } => {
             failover::test(client, &group.name, point, suffix, output).await?
         }
-        ReplicationCommand::Demote(group) => failover::demote(client, &group.name, output).await?,
+        ReplicationCommand::Demote(args) => failover::demote(client, args, output).await?,
         ReplicationCommand::Promote(args) => failover::promote(client, args, output).await?,
         ReplicationCommand::Define(args) => failover::define(client, args, output).await?,
         ReplicationCommand::Definition { group, suffix, point } => {

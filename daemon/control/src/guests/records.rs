@@ -33,7 +33,7 @@ pub fn seen(view: &MetaState, old: Option<GuestRecord>, node: NodeId, new: Sight
     let mut record = old.unwrap_or_else(|| GuestRecord { node, ..GuestRecord::default() });
     let names = |parts: &Parts| parts.disks.iter().map(|(_, name)| name.clone()).collect();
     if record.node != node {
-        let has_run = record.has_run;
+        let has_run = record.starts > 0;
         if rank(view, node, new.state, &new.parts, has_run)
             <= rank(view, record.node, record.state, &record.parts, has_run)
         {
@@ -46,8 +46,9 @@ pub fn seen(view: &MetaState, old: Option<GuestRecord>, node: NodeId, new: Sight
         }
     }
     let Sighting { name, is_proxmox, state, parts } = new;
-    let has_run = record.has_run || state == GuestState::Running;
-    GuestRecord { name, is_proxmox, node, state, has_run, undefined_millis: 0, parts, others: record.others }
+    let has_started = state == GuestState::Running && record.state != state;
+    let starts = record.starts.saturating_add(has_started.into());
+    GuestRecord { name, is_proxmox, node, state, starts, undefined_millis: 0, parts, others: record.others }
 }
 
 /// The record after `node` has stopped defining the guest.

@@ -8,16 +8,20 @@ use crate::records::{
 };
 use crate::site::Site;
 use crate::{Result, definitions, invalid};
+use futures::future::try_join_all;
 use raft_meta::format::GUESTS_SINCE;
 use raft_meta::{Batch, MetaState, Transaction};
 use std::collections::BTreeSet;
-use xsan_api::command;
+use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_cluster::guests::{GuestRecord, PlanId, labeled, successor};
 use xsan_cluster::points::{is_state_volume, state_volume};
 use xsan_env::Env;
 use xsan_scheduler::Found;
 use xsan_types::VolumeId;
+
+/// After the cleaner has moved the data of a large volume, a comparison can take longer than any request may. A new point does not.
+const COMPARE_FOR: Duration = Duration::from_secs(25);
 
 /// The members of a group.
 #[derive(Clone, Debug, Default)]
@@ -52,11 +56,8 @@ pub(crate) async fn select(site: &Site, name: &str, group: &Group) -> Result<Sel
             let resolve = |view: &MetaState| group.guest(view);
             let why = match Box::pin(site.scheduler.observe(guest, resolve)).await {
                 // Its definition and its files here are from before the other site took over.
-                Ok(found) if group.marks.awaits_guest && !found.guest.is_active => {
-                    format!(
-                        "guest {guest} has not run here since the failover; `{}` updates it",
-                        command!("replication define {}", name)
-                    )
+                Ok(_) if group.awaits_guest(&site.member().view()) => {
+                    format!("guest {guest} was not seen to run here since the failover")
                 }
                 Ok(found) => {
                     return Selected::of_guest(&site.member().view(), name, found)?.with_state(site, group).await;
@@ -78,7 +79,20 @@ impl Selected {
         Self { is_explicit: true, ..self }
     }
 
-    pub(crate) fn members(view: &MetaState, group: &Group) -> Self {
+    /// Makes the last point of a demotion tell the other site what it lacks.
+    pub(super) fn for_demotion(self) -> Self {
+        Self { unfound: self.description.omissions.first().cloned().map(Unfound), ..self }
+    }
+
+    /// The members of a demoted site, which no longer reads its guest.
+    pub(crate) fn of_demoted(view: &MetaState, name: &str, group: &Group) -> Result<Self> {
+        let unfound = Unfound::get(view, name)?;
+        let description =
+            Description { omissions: unfound.iter().map(|it| it.0.clone()).collect(), ..Description::default() };
+        Ok(Self { unfound, description, ..Self::members(view, group) })
+    }
+
+    fn members(view: &MetaState, group: &Group) -> Self {
         Self::of(group.selected().map(|(_, volume)| volume).filter(|volume| volume_name(view, *volume).is_some()))
     }
 
@@ -178,6 +192,18 @@ impl Selected {
         Ok(stored.is_some_and(|it| present == (&it.definition, it.disks.iter().filter_map(disk).collect())))
     }
 
+    /// Whether they are known to have the content of a point.
+    pub(crate) async fn equal(&self, site: &Site, view: &MetaState, point: &Point) -> Result<bool> {
+        if !point.is_intact(view) || self.volumes != point.pins.values().map(|pin| pin.volume).collect() {
+            return Ok(false);
+        }
+        let snapshot = point.name(view);
+        let names = self.volumes.iter().filter_map(|volume| volume_name(view, *volume));
+        let answers = try_join_all(names.map(|name| site.serving.is_unchanged(name, &snapshot)).collect::<Vec<_>>());
+        let answers = site.member().env.timeout(COMPARE_FOR, answers).await.transpose()?;
+        Ok(answers.is_some_and(|answers| answers.into_iter().all(|is_unchanged| is_unchanged)))
+    }
+
     /// Makes them the members of the group `name`.
     pub(crate) fn apply(
         &self,
@@ -223,7 +249,7 @@ impl Selected {
             let disks = disks.into_iter().filter_map(|(target, volume)| Some((target, key_of(volume)?))).collect();
             let guest = Guest { definition: definition.to_owned(), disks };
             definitions::replace(view, &mut records, (name, group), Some(&guest), None)?;
-            (group.settings.selection, group.marks.awaits_guest) = (Selection::Guest(found.guest.name.clone()), false);
+            (group.settings.selection, group.marks.former_starts) = (Selection::Guest(found.guest.name.clone()), None);
             PlanId::Group(group.id).bind(view, &mut records, Some((&found.guest.name, found.id)));
         }
         match &self.unfound {

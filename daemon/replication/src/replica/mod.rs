@@ -189,6 +189,7 @@ impl Runner {
             arrange::restore_names(view, group, target, batch)?;
             let (guest, mut records) = (definitions::of_point(view, &self.name, point)?, Transaction::default());
             definitions::replace(view, &mut records, (&self.name, group), guest.as_ref(), Some(point))?;
+            guest.iter().for_each(|guest| group.await_guest(view, &mut records, guest));
             batch.push(records);
             group.members.values_mut().for_each(|member| member.is_selected = false);
             for (&key, pin) in &target.pins {

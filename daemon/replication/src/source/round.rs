@@ -6,19 +6,13 @@ use crate::records::{Fault, Flaw, Flaws, Group, Named, Point, PointId, Report, R
 use crate::site::Site;
 use crate::store::{name_pins, update};
 use crate::{Result, definitions, invalid, overtaken, refused};
-use futures::future::try_join_all;
 use raft_meta::format::GUESTS_SINCE;
 use raft_meta::{MetaState, PinId};
-use std::collections::BTreeSet;
-use std::time::Duration;
 use xsan_api::{ApiError, VolumeTraits, command};
 use xsan_cluster::ClusterError;
 use xsan_cluster::points::StateKey;
 use xsan_serving::snapshots::until_named;
-use xsan_types::{ErrorKind, VolumeId};
-
-/// After the cleaner has moved the data of a large volume, a comparison can take longer than any request may. A new point does not.
-const COMPARE_FOR: Duration = Duration::from_secs(25);
+use xsan_types::ErrorKind;
 
 pub(super) async fn confirm(
     site: &Site,
@@ -52,7 +46,7 @@ fn is_recent(group: &Group, point: &Point, now_millis: u64) -> bool {
 async fn selection(site: &Site, name: &str, group: &Group) -> Result<Selected> {
     match group.role {
         Role::Primary => select(site, name, group).await,
-        _ => Ok(Selected::members(&site.member().view(), group)),
+        _ => Selected::of_demoted(&site.member().view(), name, group),
     }
 }
 
@@ -137,7 +131,7 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
             if !before.marks.report.as_ref().is_some_and(|report| report.wants_point)
                 && before.marks.flaws.get(&common.id).cloned().unwrap_or_default() == suspects(&view, common)
                 && selected.has_definition_of(&view, name, common)?
-                && is_unchanged(site, &view, common, &selected.volumes).await? =>
+                && selected.equal(site, &view, common).await? =>
         {
             None
         }
@@ -193,17 +187,6 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
 fn suspects(view: &MetaState, point: &Point) -> Flaws {
     let suspects = point.pins.iter().filter(|(_, pin)| view.suspicion(pin.volume).is_some());
     suspects.map(|(key, _)| (*key, Flaw { is_suspect: true, ..Flaw::default() })).collect()
-}
-
-async fn is_unchanged(site: &Site, view: &MetaState, point: &Point, volumes: &BTreeSet<VolumeId>) -> Result<bool> {
-    if !point.is_intact(view) || *volumes != point.pins.values().map(|pin| pin.volume).collect() {
-        return Ok(false);
-    }
-    let snapshot = point.name(view);
-    let names = volumes.iter().filter_map(|volume| volume_name(view, *volume));
-    let answers = try_join_all(names.map(|name| site.serving.is_unchanged(name, &snapshot)).collect::<Vec<_>>());
-    let answers = site.member().env.timeout(COMPARE_FOR, answers).await.transpose()?;
-    Ok(answers.is_some_and(|answers| answers.into_iter().all(|is_unchanged| is_unchanged)))
 }
 
 fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> Result<Offer> {

@@ -8,14 +8,25 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
 use xsan_api::{
-    ChangeReplication, PointQuery, PromoteReplication, ReplicationInfo, ReplicationRole, TestReplication, command,
+    ChangeReplication, DemoteQuery, PointQuery, PromoteReplication, ReplicationInfo, ReplicationRole, TestReplication,
+    command,
 };
+use xsan_backup::Platform;
 use xsan_backup_client::{GuestRestore, GuestRestoreOptions, StoredGuest, adapt_definition};
 use xsan_env::os::OsRuntime;
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The command ends after so many polls with the same error. The promotion continues.
 const PATIENCE: u32 = 300;
+
+#[derive(Debug, Args)]
+pub struct DemoteArgs {
+    #[command(flatten)]
+    group: GroupName,
+    /// Continue if the guest's present state cannot be stored. The other site then gets that of an earlier round.
+    #[arg(long)]
+    accept_data_loss: bool,
+}
 
 #[derive(Debug, Args)]
 pub struct PromoteArgs {
@@ -78,8 +89,15 @@ pub(super) async fn define(client: &Client, args: DefineArgs, output: Output) ->
     }
     let options = GuestRestoreOptions { name: copy, volumes_exist: true, in_place, ..GuestRestoreOptions::default() };
     let mut restore = GuestRestore::plan(&status, &stored, &options).await?;
+    // It was renamed while the other site had it.
+    if in_place && stored.platform == Platform::Libvirt && restore.name != stored.name {
+        match xsan_virt::libvirt::rename(&restore.name, &stored.name).await {
+            Ok(()) => restore = GuestRestore::plan(&status, &stored, &options).await?,
+            Err(error) => output::warning!("guest {} cannot be renamed to {}: {error}", restore.name, stored.name),
+        }
+    }
     let definition = restore.definition(client).await?;
-    // The guest may have run here since the failover without a round having noticed it.
+    // The guest may have run here for a moment since the failover, without its host having noticed it.
     if in_place && !stored.files.is_empty() {
         let kept = client.create_guest_point(&restore.name, &Default::default()).await?;
         if !kept.has_definition {
@@ -123,8 +141,9 @@ pub(super) async fn test(
     Ok(())
 }
 
-pub(super) async fn demote(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    let group = client.demote_group(name).await?;
+pub(super) async fn demote(client: &Client, args: DemoteArgs, output: Output) -> Result<(), Failure> {
+    let DemoteArgs { group: GroupName { name }, accept_data_loss } = args;
+    let group = client.demote_group(&name).query(&DemoteQuery { accept_data_loss }).await?;
     let peer = &group.peer;
     for cause in &group.omissions {
         let undo = command!("replication promote {}", name);
