@@ -94,7 +94,7 @@ pub struct GuestInfo {
     pub has_firmware: bool,
     /// It has an emulated TPM.
     pub has_tpm: bool,
-    /// What has state of the guest, and cannot be in any recovery point.
+    /// What has state of the guest, and cannot be in any recovery point or is excluded from them.
     pub omissions: Vec<String>,
     /// The sizes of its volumes together, in bytes.
     pub size: u64,

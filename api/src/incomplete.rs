@@ -77,7 +77,7 @@ impl IncompleteInfo {
 }
 
 /// Marks a volume as incomplete. It has no effect while some hosts do not support the mark.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MarkIncomplete {
     /// A random number that identifies the writer.
     pub token: u64,

@@ -67,6 +67,9 @@ pub struct CreateImport {
     /// Permit the backup of an encrypted volume to become a volume that is not encrypted.
     #[serde(default)]
     pub allow_plain: bool,
+    /// Marks it as incomplete from the start. The copy proceeds meanwhile.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incomplete: Option<crate::MarkIncomplete>,
 }
 
 /// Names another location of a volume's source.

@@ -25,3 +25,8 @@ use xsan_api::client::error;
 
 /// Failures of libvirt, QEMU and files are reported in the same form as the daemon's refusals (docs/errors.md).
 pub type Error = xsan_api::client::ClientError;
+
+/// The directory under which the hypervisor's files are. Tests set another.
+pub fn hypervisor_root() -> std::path::PathBuf {
+    std::env::var_os("XSAN_HYPERVISOR_ROOT").map_or_else(|| "/".into(), Into::into)
+}

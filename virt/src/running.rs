@@ -6,7 +6,7 @@ use crate::definition::{self, Layer};
 use crate::disk::is_same_file;
 use rustix::process::{FlockType, fcntl_getlk};
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use xsan_gateway::gate::{Permission, requested};
 use xsan_types::VolumeId;
 
@@ -28,8 +28,8 @@ pub enum Export {
 
 /// The guest whose QEMU has this process ID, with its disks at the node of `nbd_socket`. It blocks.
 pub fn guest_of(pid: i32, nbd_socket: &Path) -> Option<Guest> {
-    let root = std::env::var_os("XSAN_HYPERVISOR_ROOT").map_or_else(|| "/".into(), PathBuf::from);
-    let files = fs::read_dir(root.join("run/libvirt/qemu")).ok()?.flatten().map(|entry| entry.path());
+    let files =
+        fs::read_dir(crate::hypervisor_root().join("run/libvirt/qemu")).ok()?.flatten().map(|entry| entry.path());
     let pid_file =
         files.filter(|path| path.extension().is_some_and(|it| it == "pid")).find(|it| holder(it) == Some(pid))?;
     let status = fs::read_to_string(pid_file.with_extension("xml")).unwrap_or_default();

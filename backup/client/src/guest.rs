@@ -12,6 +12,7 @@ use xsan_types::{ClusterId, VolumeId};
 
 /// The names of a guest's files (docs/format/backup.md#files-of-a-guest).
 pub(crate) const NVRAM: &str = "nvram";
+const TPM: &str = "tpm";
 pub(crate) const TPM_PREFIX: &str = "tpm/";
 pub(crate) const FIREWALL: &str = "firewall";
 
@@ -94,6 +95,11 @@ pub fn described_by(definition: &str, number: &str) -> (String, String) {
     (name, identity)
 }
 
+/// Whether a backup has the UEFI variables and the TPM state that its guest had.
+pub(crate) fn has_all_files(backup: &GuestBackup) -> bool {
+    backup.skipped.iter().all(|name| name != NVRAM && name != TPM)
+}
+
 impl Guest {
     pub(crate) fn new(platform: Platform, name: String, definition: String) -> Self {
         Self { name, definition, is_proxmox: platform == Platform::Proxmox, ..Self::default() }
@@ -133,6 +139,12 @@ impl Guest {
         }
     }
 
+    /// Describes the disks that its definition excludes from recovery points.
+    pub fn exclusions(&self) -> Vec<String> {
+        let config = Config::parse(if self.is_proxmox { &self.definition } else { "" });
+        config.drives().filter(|it| it.is_excluded).map(|it| format!("disk {} has backup=0", it.key)).collect()
+    }
+
     /// Fails while Proxmox VE changes the guest: its disks and its configuration may not match then.
     pub fn check_unlocked(&self) -> Result<(), ApiError> {
         let Some(lock) = &self.lock else { return Ok(()) };
@@ -154,16 +166,19 @@ impl Guest {
         ))
     }
 
+    /// The entry in [`GuestBackup::skipped`] and the description of each part whose files it lacks.
+    fn absent_files(&self) -> Vec<(&'static str, &'static str)> {
+        let has = |prefix| self.files.iter().any(|file| file.name.starts_with(prefix));
+        let nvram = (self.has_firmware() && !has(NVRAM)).then_some((NVRAM, "its UEFI variables"));
+        let tpm = (self.has_tpm && !self.is_proxmox && !has(TPM_PREFIX)).then_some((TPM, "the state of its TPM"));
+        nvram.into_iter().chain(tpm).collect()
+    }
+
     /// Counts absent files as unread. Only a guest that has never run lacks them for a good reason.
     pub fn expect_files(&mut self) {
-        let has = |prefix| self.files.iter().any(|file| file.name.starts_with(prefix));
-        let parts = [
-            (self.has_firmware() && !has(NVRAM), "its UEFI variables"),
-            (self.has_tpm && !self.is_proxmox && !has(TPM_PREFIX), "the state of its TPM"),
-        ];
         if self.unread.is_empty() {
-            let absent = parts.into_iter().filter(|(is_absent, _)| *is_absent);
-            self.unread.extend(absent.map(|(_, part)| format!("{part} (its host has no such file)")));
+            self.unread =
+                self.absent_files().iter().map(|(_, part)| format!("{part} (its host has no such file)")).collect();
         }
     }
 
@@ -179,7 +194,8 @@ impl Guest {
         Some(ApiError::new(Invalid, fault, &advice))
     }
 
-    /// Stores its record, without passwords unless the repository is encrypted. A volume that has none of `backups` is listed as skipped.
+    /// Stores its record, without passwords unless the repository is encrypted. Absent files, and a volume that has none of
+    /// `backups`, are listed as skipped.
     pub async fn store(
         &self,
         store: &Store,
@@ -213,6 +229,7 @@ impl Guest {
                 None => guest.skipped.push(target),
             }
         }
+        guest.skipped.extend(self.absent_files().iter().map(|(name, _)| (*name).to_owned()));
         if guest.has_files {
             store.repository.add_guest_files(guest.id, &self.files).await.map_err(|cause| store.error(&cause))?;
         }

@@ -45,6 +45,7 @@ impl Guest {
             });
         }
         guest.unsupported.iter().for_each(|text| observer.notice(&format!("warning: guest {name}: {text}")));
+        guest.exclusions().iter().for_each(|text| observer.notice(&format!("note: guest {name}: {text}")));
         Ok(guest)
     }
 

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod commands;
+mod compare;
 mod create;
 mod definition;
 pub mod freeze;
@@ -28,6 +29,7 @@ mod transfer;
 mod verify;
 
 pub use commands::Commands;
+pub use compare::has_content;
 pub use create::{CreateOptions, create};
 pub use guest::{Guest, GuestVolume, MisnamedDisk, described_by, identity_of};
 pub use guest_backup::{GuestOptions, back_up_guest, list_guests, snapshot_guest};

@@ -1,8 +1,9 @@
 //! Decides which backups a retention rule deletes, and deletes them.
 
+use crate::guest::has_all_files;
 use crate::{Catalog, Error, Store, error, identity_of, series};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, Pruned};
+use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, List, Pruned};
 use xsan_types::ErrorKind;
 
 /// A retention rule. It receives the dates and IDs of a series of backups, oldest first, and returns those to keep. The dates
@@ -108,14 +109,11 @@ fn disks(guest: &GuestBackup) -> impl Iterator<Item = BackupId> {
 /// The backups of volumes that the rule keeps neither for their volume nor for their guest.
 fn outdated(catalog: &Catalog, rule: Retain<'_>, filter: Option<Filter<'_>>) -> BTreeSet<BackupId> {
     let backups = || catalog.list.backups.iter().filter(|backup| filter.is_none_or(|filter| filter(backup)));
-    let of_volumes = backups().map(|it| {
-        let candidate = Candidate { made_at: it.made_at, id: it.id, is_intact: catalog.list.is_intact(it) };
-        ((it.cluster, it.volume, series(it)), candidate)
-    });
+    let of_volumes = backups().map(|it| ((it.cluster, it.volume, series(it)), Candidate::of_volume(&catalog.list, it)));
     let guests = &catalog.guests.backups;
     let of_guests = guests.iter().map(|it| {
         let identity = identity_of(it.platform, &it.name, &it.definition);
-        ((it.cluster, identity), Candidate { made_at: it.made_at, id: it.id, is_intact: catalog.is_intact(it) })
+        ((it.cluster, identity), Candidate::of_guest(it, catalog.is_intact(it)))
     });
     let (mut kept, kept_guests) = (kept(rule, of_volumes), kept(rule, of_guests));
     kept.extend(guests.iter().filter(|guest| kept_guests.contains(&guest.id)).flat_map(disks));
@@ -138,14 +136,30 @@ pub struct Candidate {
     pub id: BackupId,
     /// Whether no damage is known.
     pub is_intact: bool,
+    /// It lacks none of its guest's files.
+    is_complete: bool,
+}
+
+impl Candidate {
+    /// That of a backup in `list`.
+    pub fn of_volume(list: &List, backup: &Backup) -> Self {
+        Self { made_at: backup.made_at, id: backup.id, is_intact: list.is_intact(backup), is_complete: true }
+    }
+
+    /// That of a guest's backup.
+    pub fn of_guest(backup: &GuestBackup, is_intact: bool) -> Self {
+        Self { made_at: backup.made_at, id: backup.id, is_intact, is_complete: has_all_files(backup) }
+    }
 }
 
 /// What a rule keeps of one series, oldest first. Only intact backups displace others, because damage may be a passing fault of
-/// the store.
+/// the store, and only complete ones displace a complete one.
 pub fn retained(rule: Retain<'_>, series: &[Candidate]) -> BTreeSet<BackupId> {
     let damaged = series.iter().filter(|it| !it.is_intact).map(|it| Some(it.id));
     let counted = |extra| series.iter().filter(move |it| it.is_intact || Some(it.id) == extra);
-    damaged.chain([None]).flat_map(|extra| rule(counted(extra).map(|it| (it.made_at, it.id)).collect())).collect()
+    let dated = |it: &Candidate| (it.made_at, it.id);
+    let complete = rule(counted(None).filter(|it| it.is_complete).map(dated).collect());
+    damaged.chain([None]).flat_map(|extra| rule(counted(extra).map(dated).collect())).chain(complete).collect()
 }
 
 #[cfg(test)]

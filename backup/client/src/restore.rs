@@ -22,6 +22,8 @@ pub struct Restore {
     destination: Destination,
     /// Damaged data was skipped.
     has_gaps: bool,
+    /// A job copies its data.
+    is_imported: bool,
 }
 
 /// Passes the repository's blocks to the task that writes them.
@@ -43,7 +45,20 @@ impl Restore {
         let was_restricted = backup.provenance.was_restricted == Some(true);
         let original = Original { cluster: backup.cluster.to_string(), volume_id: backup.volume.0, was_restricted };
         let destination = Destination::for_backup(client, name, backup.bytes, new, (backup.id.0, original)).await?;
-        Ok(Self { client: client.clone(), backup: backup.id, destination, has_gaps: false })
+        Ok(Self::of(client, backup.id, destination))
+    }
+
+    /// Continues with a volume that was just created with this mark, and has the backup as its source.
+    pub async fn of_import(client: &Client, backup: &Backup, name: &str, token: u64) -> Result<Self, Error> {
+        Ok(Self {
+            is_imported: true,
+            ..Self::of(client, backup.id, Destination::of(client, name, token, false).await?)
+        })
+    }
+
+    fn of(client: &Client, backup: BackupId, destination: Destination) -> Self {
+        let is_imported = destination.volume().source.is_some();
+        Self { client: client.clone(), backup, destination, has_gaps: false, is_imported }
     }
 
     /// Whether an interrupted restore of this backup has left the volume, and if so, whether it has all its data.
@@ -102,10 +117,28 @@ impl Restore {
             dropped.extend(client.add_volume_traits(name, &traits).await?.dropped);
         }
         dropped.iter().for_each(|text| observer.notice(&format!("warning: volume {name} was restored without {text}")));
-        if let Some(reason) = &traits.suspect {
-            observer
-                .notice(&format!("warning: volume {name} is suspect, as its original was: {}", reason.escape_debug()));
+        warn_if_suspect(name, &traits, observer);
+        Ok(())
+    }
+
+    /// Replaces the content of a volume that has the mark `token`, which stays. Its settings and labels stay too.
+    pub async fn in_place(
+        client: &Client,
+        store: &Store,
+        backup: &Backup,
+        (name, token): (&str, u64),
+        observer: &Observer,
+    ) -> Result<(), Error> {
+        let traits =
+            VolumeTraits { suspect: read_traits(store, backup.id).await?.1.suspect, ..VolumeTraits::default() };
+        if traits.suspect.is_some() {
+            client.add_volume_traits(name, &traits).await?;
         }
+        warn_if_suspect(name, &traits, observer);
+        Destination::marked(client, name, token).await?.clear(backup.bytes).await?;
+        let mut this = Self::of(client, backup.id, Destination::marked(client, name, token).await?);
+        this.write(store, false, observer).await?;
+        this.destination.close().await;
         Ok(())
     }
 
@@ -117,8 +150,7 @@ impl Restore {
         (name, token): (&str, u64),
         observer: &Observer,
     ) -> Result<(), Error> {
-        let destination = Destination::marked(client, name, token).await?;
-        let mut this = Self { client: client.clone(), backup, destination, has_gaps: false };
+        let mut this = Self::of(client, backup, Destination::marked(client, name, token).await?);
         Self::fill(std::slice::from_mut(&mut this), store, false, false, observer).await?;
         this.destination.close().await;
         Ok(())
@@ -134,11 +166,13 @@ impl Restore {
         observer: &Observer,
     ) -> Result<(), Error> {
         let mut needed = BTreeMap::new();
-        for this in all.iter().filter(|this| !this.destination.is_written()) {
+        for this in all.iter().filter(|this| !this.destination.is_written() && !this.is_imported) {
             this.check_free_space(store, &mut needed).await?;
         }
         for this in all.iter_mut().filter(|this| !this.destination.is_written()) {
-            this.write(store, skip_damaged, observer).await?;
+            if !this.is_imported {
+                this.write(store, skip_damaged, observer).await?;
+            }
             // A volume may have had more data than its quota allows.
             Self::traits(&this.client, store, this.backup, &this.destination.volume().name, replaces, observer).await?;
         }
@@ -198,6 +232,12 @@ impl Restore {
             format!("the backup has {data} of data, but pool {pool} has only {free} of free space for a restore");
         let next = "free some space (see `xsan pool list` and `xsan volume list`), or choose another pool (--pool NAME) or a policy with compression (--policy NAME)";
         Err(error(ErrorKind::NoSpace, text, next))
+    }
+}
+
+fn warn_if_suspect(name: &str, traits: &VolumeTraits, observer: &Observer) {
+    if let Some(reason) = &traits.suspect {
+        observer.notice(&format!("warning: volume {name} is suspect, as its original was: {}", reason.escape_debug()));
     }
 }
 

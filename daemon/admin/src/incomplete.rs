@@ -15,8 +15,17 @@ pub(super) fn routes() -> Routes {
     Routes::default().serve(op::mark_incomplete(), mark).serve(op::mark_complete(), clear)
 }
 
+/// The mark that is requested for a new volume, if any.
+pub(super) fn of_new_volume(admin: &Admin, asked: Option<MarkIncomplete>) -> Result<Option<Incomplete>, ClusterError> {
+    // A restore connects by name and token, so it would write its backup to a volume that has taken both.
+    if asked.as_ref().is_some_and(|mark| crate::jobs::has_token(&admin.cluster.view(), mark.token)) {
+        return invalid("this token belongs to a restore job; choose a random one");
+    }
+    asked.map(|asked| requested(admin, asked)).transpose()
+}
+
 /// The requested mark, whose writer is expected from now on.
-pub(super) fn requested(admin: &Admin, asked: MarkIncomplete) -> Result<Incomplete, ClusterError> {
+fn requested(admin: &Admin, asked: MarkIncomplete) -> Result<Incomplete, ClusterError> {
     let MarkIncomplete { token, operation, process, .. } = asked;
     // It becomes part of the advice in health.
     if operation.len() > OPERATION_BYTES_MAX

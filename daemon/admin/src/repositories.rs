@@ -219,8 +219,16 @@ async fn restore(
         let NamedRepository { place, key_file, .. } = named.clone();
         let RestoreBackup { name, pool, policy, encrypt, labels, .. } = request;
         let source = SourceLocation::Backup { place, key_file, id: backup.id.clone() };
-        let request =
-            CreateImport { name: name.clone(), source, size: None, pool, policy, encrypt, allow_plain: false };
+        let request = CreateImport {
+            name: name.clone(),
+            source,
+            size: None,
+            pool,
+            policy,
+            encrypt,
+            allow_plain: false,
+            incomplete: None,
+        };
         return detached(admin.clone(), async move {
             let hide = |error| visibility::repository_error(&caller, error);
             let opened = scheduler(&admin)?.open(&named).await.map_err(hide)?;

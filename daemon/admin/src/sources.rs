@@ -55,7 +55,8 @@ pub(crate) async fn create(admin: Admin, caller: Caller, request: CreateImport, 
         let encrypts = request.encrypt || was_encrypted && !request.allow_plain;
         let options: Changes = encrypts.then_some((ENCRYPT, Some(1))).into_iter().collect();
         let size = volume_size(identity.bytes, request.size)?;
-        let object = NewObject::Volume { pool, size, ack: None, policy, mark: None, address: None };
+        let mark = crate::incomplete::of_new_volume(&admin, request.incomplete.clone())?;
+        let object = NewObject::Volume { pool, size, ack: None, policy, mark, address: None };
         let content = backup.as_ref().map_or(Content::Empty, |backup| {
             provision::restored(&view, &caller, original.map(|it| it.id), backup.provenance.was_restricted)
         });

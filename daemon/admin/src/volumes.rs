@@ -102,11 +102,7 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     if let Some(place) = place.as_ref().filter(|_| is_new) {
         admin.cluster.check_address(request.name.clone(), place.clone()).await?;
     }
-    // A restore connects by name and token, so it would write its backup to a volume that has taken both.
-    if request.incomplete.as_ref().is_some_and(|mark| crate::jobs::has_token(&view, mark.token)) {
-        return invalid("this token belongs to a restore job; choose a random one");
-    }
-    let mark = request.incomplete.map(|asked| super::incomplete::requested(&admin, asked)).transpose()?;
+    let mark = super::incomplete::of_new_volume(&admin, request.incomplete)?;
     let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
     let creation = Creation { name, object, options: changes };
     let grants = request.address.map(|asked| asked.grants).unwrap_or_default();

@@ -39,6 +39,8 @@ pub struct Parts {
     pub has_tpm: bool,
     /// What XSAN cannot store.
     pub omissions: Vec<String>,
+    /// Describes the disks that its definition excludes from recovery points.
+    pub exclusions: Vec<String>,
 }
 
 impl Parts {
@@ -89,6 +91,12 @@ impl GuestRecord {
     /// All guests, including undefined ones.
     pub fn all(view: &MetaState) -> impl Iterator<Item = (GuestId, Self)> {
         prefixed(view, GUESTS).filter_map(|(id, record)| Some((GuestId(u64::from_str_radix(id, 16).ok()?), record)))
+    }
+
+    /// A defined guest other than `id` that uses a volume.
+    pub fn other_user(view: &MetaState, id: GuestId, volume: VolumeId) -> Option<Self> {
+        let uses = |it: &Self| it.is_defined() && it.parts.volumes(view).any(|it| it == volume);
+        Self::all(view).find(|(other, it)| *other != id && uses(it)).map(|(_, it)| it)
     }
 
     /// The guests that a plan of all guests has.
@@ -251,11 +259,11 @@ mod tests {
             state: GuestState::Running,
             starts: 1,
             undefined_millis: 9,
-            parts: Parts { disks, has_firmware: true, has_tpm: false, omissions },
+            parts: Parts { disks, has_firmware: true, has_tpm: false, omissions, exclusions: vec!["e".into()] },
             others: [(NodeId(3), ["x".into()].into())].into(),
             ..GuestRecord::default()
         };
-        let bytes = b"\x01w\x00\x02\x03\x01\x09\x01\x01a\x01v\x01\x00\x01\x01o\x01\x03\x01\x01x";
+        let bytes = b"\x01w\x00\x02\x03\x01\x09\x01\x01a\x01v\x01\x00\x01\x01o\x01\x01e\x01\x03\x01\x01x";
         assert_eq!(postcard::to_vec(&record).unwrap(), bytes);
         assert_eq!(postcard::to_vec(&Binding { name: "w".into(), guest: GuestId(5) }).unwrap(), b"\x01w\x05");
         assert_eq!(GuestId::of("").to_string(), "a6a1f9f5b94913af");

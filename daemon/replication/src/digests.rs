@@ -44,17 +44,6 @@ where
     Ok(blocks.into_iter().map(|pieces| pieces?.pop()).collect())
 }
 
-pub(crate) fn bytes_of(pieces: impl IntoIterator<Item = Piece>) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    for piece in pieces {
-        match piece {
-            Piece::Data(data) => bytes.extend_from_slice(&data),
-            Piece::Hole(length) => bytes.extend_from_slice(&vec![0; length as usize]),
-        }
-    }
-    bytes
-}
-
 /// Whether the ranges are in order, not empty, and inside `window`.
 pub(crate) fn are_within(ranges: &[Range<u64>], window: &Range<u64>) -> bool {
     let follow = |at: u64, range: &Range<u64>| (at <= range.start && !range.is_empty()).then_some(range.end);
@@ -74,10 +63,10 @@ where
     let hash = |bytes: &[u8]| Some(data_encoding::BASE64_NOPAD.encode(digest(&SHA256, bytes).as_ref()));
     let of_span = |span| async move {
         if unit > 1 {
-            return Ok::<_, ClusterError>(vec![read(span).await?.and_then(|pieces| hash(&bytes_of(pieces)))]);
+            return Ok::<_, ClusterError>(vec![read(span).await?.and_then(|pieces| hash(&Piece::join(pieces)))]);
         }
         let of_piece = |piece: Option<Piece>| match piece {
-            Some(piece) => bytes_of([piece]).chunks(BLOCK_BYTES as usize).map(hash).collect(),
+            Some(piece) => Piece::join([piece]).chunks(BLOCK_BYTES as usize).map(hash).collect(),
             None => vec![None],
         };
         Ok(read_around(read, span).await?.into_iter().flat_map(of_piece).collect())

@@ -165,10 +165,8 @@ impl Scheduler {
         if consistency == Consistency::ShutOff || !found.guest.is_active && consistency == Consistency::Crash {
             let (in_use, view) = (self.in_use(found).await?, self.member.view());
             // A shared volume, a backing volume or a medium may be in use by another guest.
-            let is_of_other = |volume: &VolumeId| {
-                let mut others = GuestRecord::all(&view).filter(|(id, it)| *id != found.id && it.is_defined());
-                view.is_shared(*volume) || others.any(|(_, other)| other.parts.volumes(&view).any(|it| it == *volume))
-            };
+            let is_of_other =
+                |it: &VolumeId| view.is_shared(*it) || GuestRecord::other_user(&view, found.id, *it).is_some();
             if in_use.iter().any(|volume| is_strict && view.is_shared(*volume) || !is_of_other(volume)) {
                 return Err(runs_elsewhere(name));
             }

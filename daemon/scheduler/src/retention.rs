@@ -37,7 +37,7 @@ impl Retention {
     pub fn outdated(&self, list: &List, guests: &[GuestBackup]) -> Vec<BackupId> {
         let mut volumes: BTreeMap<VolumeId, Vec<_>> = BTreeMap::new();
         for backup in list.backups.iter().filter(|backup| self.volumes.contains(&backup.volume)) {
-            let candidate = Candidate { made_at: backup.made_at, id: backup.id, is_intact: list.is_intact(backup) };
+            let candidate = Candidate::of_volume(list, backup);
             volumes.entry(backup.volume).or_default().extend(self.number(backup).map(|number| (number, candidate)));
         }
         let mut kept = self.needed_by_guests(list, guests);
@@ -50,15 +50,13 @@ impl Retention {
     fn needed_by_guests(&self, list: &List, guests: &[GuestBackup]) -> BTreeSet<BackupId> {
         let by_id: BTreeMap<BackupId, &Backup> = list.backups.iter().map(|backup| (backup.id, backup)).collect();
         let (mut histories, mut newest) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
-        for GuestBackup { id, name, disks: named, platform, definition, .. } in guests {
+        for guest @ GuestBackup { id, name, disks: named, platform, definition, .. } in guests {
             // A renamed guest continues its history.
             let name = identity_of(*platform, name, definition);
             let disks: Vec<&Backup> = named.iter().filter_map(|disk| by_id.get(&disk.backup).copied()).collect();
-            let Some((number, made_at)) = disks.first().and_then(|it| Some((self.number(it)?, it.made_at))) else {
-                continue;
-            };
+            let Some(number) = disks.first().and_then(|it| self.number(it)) else { continue };
             let is_intact = disks.len() == named.len() && disks.iter().all(|disk| list.is_intact(disk));
-            histories.entry(name.clone()).or_default().push((number, Candidate { made_at, id: *id, is_intact }));
+            histories.entry(name.clone()).or_default().push((number, Candidate::of_guest(guest, is_intact)));
             // A new guest may have taken the name or number of a deleted one.
             for disk in disks.iter().filter(|_| is_intact) {
                 let known = newest.entry((name.clone(), disk.volume)).or_insert((number, *id));

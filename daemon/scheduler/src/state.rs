@@ -96,16 +96,7 @@ impl Scheduler {
                 Box::new(move |length| attached.volume.read(0, length))
             }
         };
-        let read = async |length: usize| {
-            let mut bytes = Vec::new();
-            for piece in source((length as u64).next_multiple_of(BLOCK_BYTES)).await? {
-                match piece {
-                    Piece::Data(data) => bytes.extend_from_slice(&data),
-                    Piece::Hole(zeroes) => bytes.resize(bytes.len() + zeroes as usize, 0),
-                }
-            }
-            Ok::<_, ClusterError>(bytes)
-        };
+        let read = async |length: usize| source((length as u64).next_multiple_of(BLOCK_BYTES)).await.map(Piece::join);
         let length = State::length(&read(HEADER_BYTES).await?).ok_or_else(damaged)?;
         Ok(State::decode(&key, read(length).await?).ok_or_else(damaged)?)
     }

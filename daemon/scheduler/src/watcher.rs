@@ -62,6 +62,7 @@ fn sighting(guest: &Guest) -> Sighting {
         has_firmware: guest.has_firmware(),
         has_tpm: guest.has_tpm,
         omissions: omissions.iter().take(OMISSIONS_MAX).map(|text| message(text)).collect(),
+        exclusions: guest.exclusions(),
     };
     let state = match (guest.is_active, guest.is_paused) {
         (false, _) => GuestState::Stopped,

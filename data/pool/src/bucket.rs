@@ -4,10 +4,11 @@ use crate::pool::Pool;
 use crate::read;
 use lsm_block::store::{Cooling, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, Moment, Mutex, RwLock};
+use xsan_env::{Buf, Env, Moment, Mutex, RwLock};
 use xsan_types::{SegmentName, VolumeId};
 
 /// How often something is read that turns out to be wrong.
@@ -19,6 +20,8 @@ const TAIL_BYTES: usize = 4096;
 /// Before it is tried again to remove what a bucket has of a deleted volume; doubles with each failure.
 const FORGET_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const FORGET_AGAIN_AFTER_MAX: Duration = Duration::from_secs(3600);
+/// The shortest and the longest time without a failed write before the bucket is probed.
+const PROBE_AFTER: (Duration, Duration) = (Duration::from_secs(30), Duration::from_mins(30));
 
 /// What a bucket answers, or why it does not, in words for people.
 pub type Answer<T> = BoxFuture<'static, Result<T, String>>;
@@ -44,6 +47,9 @@ pub trait Bucket: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Checks that it can be written.
+    fn probe(&self) -> Answer<()>;
+
     /// Removes segments that may be there.
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()>;
 
@@ -61,6 +67,7 @@ pub trait Bucket: Send + Sync + 'static {
 pub(crate) struct Cold {
     setting: RwLock<(Cooling, Option<Arc<dyn Bucket>>)>,
     pub(crate) troubles: Mutex<Troubles>,
+    failed_writes: AtomicU64,
     /// When an object was first missing after its upload, since the last one that was found.
     missing_since: Mutex<Option<Moment>>,
 }
@@ -99,9 +106,34 @@ impl Cold {
     fn note_read<T>(&self, now: Moment, answer: Result<T, String>) -> Result<T, StoreError> {
         note(&mut self.troubles.lock().reads, now, answer)
     }
+}
 
-    fn note_write<T>(&self, now: Moment, answer: Result<T, String>) -> Result<T, StoreError> {
-        note(&mut self.troubles.lock().writes, now, answer)
+fn note_write<T>(pool: &Arc<Pool>, now: Moment, answer: Result<T, String>) -> Result<T, StoreError> {
+    let mut troubles = pool.cold.troubles.lock();
+    if answer.is_err() {
+        pool.cold.failed_writes.fetch_add(1, Ordering::Relaxed);
+        if troubles.writes.is_none() {
+            drop(pool.env.spawn("bucket-probe", probe_while_troubled(pool.env.clone(), Arc::downgrade(pool), now)));
+        }
+    }
+    note(&mut troubles.writes, now, answer)
+}
+
+/// Ends a trouble whose request nobody repeats, because its volume has moved or was deleted. A volume doubles its pauses, so it has
+/// tried again within twice the age of the trouble. Its result says more than that of a probe.
+async fn probe_while_troubled(env: Env, pool: Weak<Pool>, since: Moment) {
+    let troubled = || {
+        let pool = pool.upgrade().filter(|it| it.bucket_troubles().writes.is_some_and(|(at, _)| at == since))?;
+        Some((pool.cold.failed_writes.load(Ordering::Relaxed), pool))
+    };
+    while let Some(before) = troubled().map(|(failures, _)| failures) {
+        env.sleep((env.now().since(since) * 2).clamp(PROBE_AFTER.0, PROBE_AFTER.1)).await;
+        if let Some((_, pool)) = troubled().filter(|(failures, _)| *failures == before)
+            && let Some(bucket) = pool.cold.bucket()
+        {
+            let probed = bucket.probe().await;
+            drop(note_write(&pool, env.now(), probed));
+        }
     }
 }
 
@@ -126,9 +158,9 @@ pub(crate) fn store(pool: &Arc<Pool>, segment: SegmentName, body: Vec<Buf>) -> S
             });
         }
         let began = pool.env.now();
-        pool.cold.note_write(began, bucket.put(segment, body.clone()).await)?;
+        note_write(&pool, began, bucket.put(segment, body.clone()).await)?;
         let length = body.iter().map(|piece| piece.len() as u64).sum();
-        let found = pool.cold.note_write(pool.env.now(), bucket.get(segment, 0..length, true).await)?;
+        let found = note_write(&pool, pool.env.now(), bucket.get(segment, 0..length, true).await)?;
         let is_intact = found.as_ref().is_some_and(|found| is_same(found, &body));
         if let Some(found) = found.as_ref().filter(|_| is_intact) {
             let offset = found.len().saturating_sub(TAIL_BYTES);
@@ -146,7 +178,7 @@ pub(crate) fn store(pool: &Arc<Pool>, segment: SegmentName, body: Vec<Buf>) -> S
             return Ok(());
         }
         let reason = format!("the bucket returned other data than was stored for {segment}");
-        pool.cold.note_write(pool.env.now(), Err(reason))
+        note_write(&pool, pool.env.now(), Err(reason))
     })
 }
 
@@ -210,7 +242,7 @@ pub(crate) fn delete(pool: &Arc<Pool>, segments: Vec<SegmentName>) {
     let pool = Arc::clone(pool);
     drop(pool.env.clone().spawn("bucket-delete", async move {
         let deleted = bucket.delete(segments).await;
-        if let Err(error) = pool.cold.note_write(pool.env.now(), deleted) {
+        if let Err(error) = note_write(&pool, pool.env.now(), deleted) {
             tracing::info!(%error, "cannot delete garbage from the bucket now");
         }
     }));
@@ -223,7 +255,7 @@ pub(crate) fn list(
     let (pool, Some(bucket)) = (Arc::clone(pool), pool.cold.bucket()) else { return none() };
     Box::pin(async move {
         let names = ask(&*bucket).await;
-        pool.cold.note_write(pool.env.now(), names)
+        note_write(&pool, pool.env.now(), names)
     })
 }
 

@@ -252,6 +252,16 @@ impl Bucket for Tier {
         Err(format!("the object {name} was not found; it counts as lost if that lasts for {seconds} s"))
     }
 
+    fn probe(&self) -> Answer<()> {
+        let inner = Arc::clone(&self.0);
+        Box::pin(async move {
+            inner.check_mark().await?;
+            let name = format!("{}{:016x}", probe_prefix(inner.cluster), inner.env.random());
+            inner.objects.put(name.clone(), vec![1]).await.map_err(words)?;
+            inner.objects.delete(vec![name]).await.map_err(words)
+        })
+    }
+
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()> {
         let inner = Arc::clone(&self.0);
         Box::pin(async move {

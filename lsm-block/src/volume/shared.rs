@@ -83,6 +83,18 @@ pub enum Piece {
 }
 
 impl Piece {
+    /// The bytes of consecutive pieces.
+    pub fn join(pieces: impl IntoIterator<Item = Self>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for piece in pieces {
+            match piece {
+                Self::Data(data) => bytes.extend_from_slice(&data),
+                Self::Hole(length) => bytes.extend_from_slice(&vec![0; length as usize]),
+            }
+        }
+        bytes
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         match self {
             Self::Data(data) => data.len() as u64,

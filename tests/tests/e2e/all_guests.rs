@@ -15,13 +15,16 @@ const MIB: usize = 1 << 20;
 const UUID: &str = "11111111-1111-4111-8111-111111111111";
 
 /// Each guest is a file `NAME.xml`. It runs if `NAME.runs` exists, and is unreadable while `NAME.broken` exists. A
-/// definition goes to the file `defined`, and also becomes a guest if `defines` exists.
+/// definition goes to the file `defined`, and also becomes a guest if `defines` exists. Before that, `kills` kills the
+/// caller, and `holds` makes it wait.
 const VIRSH: &str = r#"#!/bin/sh
 cd "${0%/*}" || exit
 case $1 in
   list) for file in *.xml; do [ -e "$file" ] && echo "${file%.xml}"; done; exit 0 ;;
   define)
     [ -e refuses ] && { echo 'error: it is refused' >&2; exit 1; }
+    [ -e kills ] && { kill -s KILL "$PPID"; exit 1; }
+    while [ -e holds ]; do echo held >held; sleep 0.1; done
     cat "$3" >defined
     [ -e defines ] && cp defined "$(sed -n 's/.*<name>\([^<]*\)<.*/\1/p' defined).xml"
     exit 0 ;;
@@ -345,6 +348,10 @@ async fn the_guests_of_proxmox_are_backed_up_and_restored_under_a_new_number() {
     assert_eq!(targets, [Some("efidisk0"), Some("scsi0"), Some("tpmstate0"), None], "{listed}");
     assert_eq!((&listed[0]["consistency"], &listed[1]), (&json!("frozen"), &Value::Null));
     assert_eq!(*log.lock().expect("the log"), ["guest-fsfreeze-freeze", "guest-fsfreeze-thaw"]);
+
+    let shown = site.ok("virt show 100");
+    assert_eq!((&shown["protection"], &shown["omissions"]), (&json!("partial"), &json!(["disk scsi1 has backup=0"])));
+    assert!(!site.run("health").has_problem("PROTECTION_GAP", "100", &[]), "{}", site.health());
 
     assert_eq!(site.run("virt restore 100 --from nas").code, 5);
     assert_eq!(site.run("virt restore 100 --from nas --vmid 102").code, 5);

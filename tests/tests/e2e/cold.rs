@@ -441,3 +441,23 @@ mod soak {
         is_confirmed(false);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bucket_that_works_again_is_not_reported_although_no_upload_is_repeated() {
+    let cluster = Cluster::started();
+    let (bucket, away) = (cluster.dir().with_extension("bucket"), cluster.dir().with_extension("away"));
+    std::fs::create_dir(&bucket).expect("a directory");
+    cluster.ok(&["pool", "set", "default", "--tier", &bucket.display().to_string(), "--cold-after", "1s"]);
+    cluster.create_volume("vm1", "8MiB");
+    let mut guest = cluster.guest("vm1").await;
+    std::fs::rename(&bucket, &away).expect("moved");
+    guest.write(0, &Random::of_test().bytes(4 << 20), 0).await.expect("a write");
+    cluster.wait_for_problem("TIER_SILENT", &["uploads"]);
+    drop(guest);
+    cluster.ok(&["volume", "delete", "vm1", "--yes", "--force", "--now"]);
+    std::fs::rename(&away, &bucket).expect("moved");
+    eventually("the problem ends", || {
+        let health = cluster.run(&["health"]).stdout;
+        (!health.contains("TIER_SILENT")).ok_or(health)
+    });
+}

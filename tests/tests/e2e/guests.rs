@@ -151,7 +151,7 @@ fn a_guest_returns_to_a_point_in_place_with_its_definition_and_files() {
 fn a_guest_returns_to_a_backup_in_place() {
     let site = site();
     fill(&site, &["sys"], 1);
-    let id = site.ok("virt backup web --to nas --allow-plain")["id"].as_str().expect("an ID").to_owned();
+    let id = back_up(&site);
     site.ok("volume resize sys --size 16MiB");
     fill(&site, &["sys"], 2);
     assert!(io(&site, "sys", "write -P 3 1M 64k"));
@@ -163,6 +163,119 @@ fn a_guest_returns_to_a_backup_in_place() {
     assert_eq!(site.ok("volume stat sys")["size"], 8 << 20);
     assert_eq!(site.run("virt rollback web before-rollback-1 --yes").code, 0);
     assert!(has_content(&site, "sys", 2));
+}
+
+fn back_up(site: &Site) -> String {
+    site.ok("virt backup web --to nas --allow-plain")["id"].as_str().expect("an ID").to_owned()
+}
+
+#[test]
+fn a_rollback_restores_the_suspect_mark_and_leaves_labels_alone() {
+    let site = Site::with_libvirt();
+    site.write("image", vec![1; 1 << 20]);
+    for words in
+        ["job pause fetch", "volume import image sys --instant", "volume source give-up sys --accept-data-loss"]
+    {
+        site.ok(words);
+    }
+    site.ok("job resume fetch");
+    eventually("the source is gone", || site.ok("volume stat sys")["source"].is_null().ok_or_else(String::new));
+    define(&site, "web", &["sys"], "");
+    site.ok("volume label sys tier=gold old=1");
+    site.ok("snapshot schedule --label tier=gold --every 1d");
+    site.ok("virt snapshot web --name one");
+    let backup = format!("{} --from nas", back_up(&site));
+    site.ok("volume label sys --remove old");
+    for point in ["one", &backup] {
+        site.ok("volume clear-suspect sys");
+        let (done, volume) = (site.run(&format!("virt rollback web {point} --yes")), site.ok("volume stat sys"));
+        assert!(done.code == 0 && !done.stderr.contains("label"), "{done:?}");
+        assert!(volume["suspect"].is_string() && volume["labels"] == json!({ "tier": "gold" }), "{point}: {volume}");
+    }
+}
+
+#[test]
+fn a_rollback_accepts_a_volume_of_another_guest_only_while_it_is_unchanged() {
+    let site = site();
+    define(&site, "web", &["sys", "base"], "");
+    site.define("other", &["base"], "", "");
+    site.ok("volume resize base --size 64MiB");
+    fill(&site, &["sys", "base"], 1);
+    assert!(io(&site, "base", "write -P 1 20M 4k"));
+    let roll_back = format!("virt rollback web {} --from nas --yes", back_up(&site));
+    fill(&site, &["sys"], 2);
+    for (change, undo) in [("write -z -u 20M 4k", "write -P 1 20M 4k"), ("write -P 2 40M 4k", "write -P 0 40M 4k")] {
+        assert!(io(&site, "base", change));
+        let refused = site.run(&roll_back);
+        assert!(refused.stderr.contains("guest other also uses volume base"), "{refused:?}");
+        assert!(io(&site, "base", undo));
+    }
+    site.ok(&roll_back);
+    assert!(has_content(&site, "sys", 1));
+}
+
+#[test]
+fn a_host_runs_one_rollback_of_a_guest_at_a_time() {
+    let (site, roll_back) = (site(), "virt rollback web one --yes");
+    fill(&site, &["sys"], 1);
+    site.ok("virt snapshot web --name one");
+    fill(&site, &["sys"], 2);
+    site.write("holds", "");
+    std::thread::scope(|scope| {
+        let first = scope.spawn(|| site.ok(roll_back));
+        eventually("it installs the definition", || (!site.read("held").is_empty()).ok_or_else(String::new));
+        // Only the first one waits.
+        site.write("refuses", "");
+        let second = site.run("virt rollback web before-rollback-1 --yes");
+        site.remove("holds");
+        assert!(second.stderr.contains("another rollback of guest web is running"), "{second:?}");
+        first.join().expect("it succeeds");
+    });
+    assert!(has_content(&site, "sys", 1));
+}
+
+#[test]
+fn backups_without_the_files_of_a_guest_displace_no_complete_one() {
+    let (site, run) = (site(), "backup schedule run nightly --wait");
+    fill(&site, &["sys"], 1);
+    site.write("web.runs", "");
+    site.ok("backup schedule set nightly --guest web --to nas --every 1d --keep 1 --allow-plain");
+    site.ok(run);
+    site.remove(TPM);
+    (0..2).for_each(|_| assert_ne!(site.run(run).code, 0));
+    site.ok("backup prune nas --keep 1 --yes");
+    let listed = site.ok("backup list nas --guests");
+    let lacking = Vec::from_iter(listed.as_array().expect("a list").iter().map(|it| &it["skipped"]));
+    assert_eq!(lacking, [&json!([]), &json!(["tpm"])], "{listed}");
+}
+
+#[test]
+fn a_killed_instant_restore_can_be_repeated() {
+    let (site, restore) = (site(), "virt restore web --from nas --name copy --instant");
+    fill(&site, &["sys"], 1);
+    back_up(&site);
+    site.ok("job pause fetch");
+    site.write("kills", "");
+    assert_ne!(site.run(restore).code, 0);
+    let left = site.ok("volume stat sys-copy");
+    site.remove("kills");
+    site.ok(restore);
+    let volume = site.ok("volume stat sys-copy");
+    assert!(volume["id"] == left["id"] && !volume["source"].is_null(), "{volume}");
+    assert!(io(&site, "sys-copy", "read -P 1 0 64k") && site.read("copy.xml").contains("sys-copy"));
+}
+
+#[test]
+fn asking_for_a_deleted_guest_leads_to_its_backups() {
+    let (site, run) = (site(), "backup schedule run all --wait");
+    site.define("other", &["other"], "", "");
+    site.ok("backup schedule set all --all-guests --to nas --every 1d --allow-plain");
+    site.ok(run);
+    site.remove("web.xml");
+    let list = format!("backup list {} --guests", site.root.join("nas").display());
+    let shown = site.run("virt show web");
+    assert!(shown.code == 4 && shown.stderr.contains(&list), "{shown:?}");
+    assert!(site.run(&list).stdout.contains("\"web\""));
 }
 
 #[test]

@@ -74,8 +74,7 @@ impl Destination {
         new: NewVolume,
         (backup, original): (u128, Original),
     ) -> Result<Self, Error> {
-        let mut mark = new_mark("restore", None);
-        mark.token = (backup_bits(backup) << ATTEMPT_BITS) | (mark.token % (1 << ATTEMPT_BITS));
+        let mark = Self::mark_for_backup(backup);
         let left =
             client.volume(name).await.ok().filter(|volume| volume.size == size && Self::is_left_by(volume, backup));
         let Some(old) = left.and_then(|volume| volume.incomplete) else {
@@ -86,6 +85,12 @@ impl Destination {
             .mark_incomplete(name, &MarkIncomplete { operation: old.operation, replaces: Some(old.token), ..mark })
             .await?;
         Ok(Self { existing: false, is_written, ..Self::marked(client, name, token).await? })
+    }
+
+    /// A new mark for a volume that receives the backup with this ID.
+    pub fn mark_for_backup(backup: u128) -> MarkIncomplete {
+        let mark = new_mark("restore", None);
+        MarkIncomplete { token: (backup_bits(backup) << ATTEMPT_BITS) | (mark.token % (1 << ATTEMPT_BITS)), ..mark }
     }
 
     /// Whether a restore of the backup with this ID has abandoned the volume. No guest can have written to it.
@@ -187,7 +192,8 @@ impl Destination {
         Ok(this)
     }
 
-    async fn of(client: &Client, name: &str, token: u64, existing: bool) -> Result<Self, Error> {
+    /// Takes a volume that has the mark `token`. Unless it was `existing`, [`Self::undo`] deletes it.
+    pub async fn of(client: &Client, name: &str, token: u64, existing: bool) -> Result<Self, Error> {
         let volume = client.volume(name).await?;
         Ok(Self { client: client.clone(), volume, token, existing, is_written: false, disk: None })
     }

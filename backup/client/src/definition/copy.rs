@@ -76,6 +76,15 @@ fn is_own(device: Node<'_, '_>) -> bool {
     }
 }
 
+/// The path of a copy's `<log>`. Devices that had the same file still share one: a console repeats its serial port.
+fn own_log(log: Node<'_, '_>) -> String {
+    let root = log.document().root_element();
+    let files = devices(root).filter_map(|device| child(device, "log")?.attribute("file"));
+    let number = files.take_while(|file| Some(*file) != log.attribute("file")).count();
+    let name = child(root, "name").and_then(|name| name.text()).unwrap_or_default();
+    format!("/var/log/libvirt/qemu/{name}-serial{number}.log")
+}
+
 /// Removes the addresses, ports and paths that only one guest can have.
 fn separate(device: Node<'_, '_>, edits: &mut Edits<'_>) -> Result<(), Error> {
     let named = |names: &'static [&str]| device.children().filter(move |node| names.contains(&node.tag_name().name()));
@@ -100,7 +109,8 @@ fn separate(device: Node<'_, '_>, edits: &mut Edits<'_>) -> Result<(), Error> {
             named(&["listen"]).for_each(|listen| edits.unset(listen, &["socket"]));
         }
         "serial" | "console" | "parallel" | "channel" | "redirdev" | "smartcard" => {
-            edits.remove(named(&["log", "protocol"]));
+            edits.remove(named(&["protocol"]));
+            named(&["log"]).try_for_each(|log| edits.set(log, "file", &own_log(log)))?;
             if device.attribute("type").is_none_or(|kind| kind == "pty" || !OWN_ENDS.contains(&kind)) {
                 edits.remove(named(&["source"]));
             }

@@ -132,6 +132,16 @@ fn describe(device: Node<'_, '_>) -> String {
     format!("<{}>{}", device.tag_name().name(), detail.map(|it| format!(" {}", it.escape_debug())).unwrap_or_default())
 }
 
+/// Whether a disk ends with an image on an NBD server whose header can name another one. QEMU follows that name unless an empty
+/// `<backingStore/>` ends the list, and libvirt never reads it.
+fn may_have_unlisted_layer(disk: Node<'_, '_>) -> bool {
+    std::iter::successors(Some(disk), |image| child(*image, "backingStore")).last().is_some_and(|image| {
+        let format = child(image, "driver").or_else(|| child(image, "format")).and_then(|it| it.attribute("type"));
+        child(image, "source").is_some_and(|source| source.attribute("protocol") == Some("nbd"))
+            && format.is_some_and(|format| ["qcow", "qcow2", "qed", "vmdk"].contains(&format))
+    })
+}
+
 /// What holds the guest's state and cannot be stored, other than the layers of its disks.
 pub(crate) fn omissions(xml: &str) -> Result<Vec<String>, Error> {
     let (document, firmware) = (parse(xml)?, Firmware::of(xml)?);
@@ -152,6 +162,9 @@ pub(crate) fn omissions(xml: &str) -> Result<Vec<String>, Error> {
                 continue;
             }
         };
+        omissions.extend(may_have_unlisted_layer(device).then(|| {
+            format!("{user} may have an unlisted backing file: add it as <backingStore>, or an empty <backingStore/> if it has none")
+        }));
         let secrets = device.descendants().filter_map(|node| match node.tag_name().name() {
             "secret" => node.attribute("uuid").or(node.attribute("usage")),
             "encryption" => node.attribute("secret"),

@@ -54,7 +54,7 @@ const DEVICES: [&str; 39] = [
     "<video><model type='KEPT'/></video><memballoon model='KEPT'/><watchdog model='KEPT'/><panic model='KEPT'/>",
     "<serial type='file'><source path='/UNIQUE'/><target port='KEPT'/></serial>",
     "<console type='tcp'><source mode='bind' service='UNIQUE'/><protocol type='telnet'/><target type='KEPT'/></console>",
-    "<serial type='pty'><log file='/UNIQUE'/><target port='KEPT'/></serial><parallel type='dev'><source path='/UNIQUE'/></parallel>",
+    "<serial type='pty'><log file='/UNIQUE' append='KEPT'/><target port='KEPT'/></serial><parallel type='dev'><source path='/UNIQUE'/></parallel>",
     "<channel type='unix'><source mode='bind' path='/UNIQUE'/><target type='virtio' name='KEPT'/></channel>",
     "<channel type='unix'><source mode='connect' path='/UNIQUE'/><target type='virtio'/></channel>",
     "<channel type='spiceport'><source channel='KEPT'/></channel><redirdev type='tcp'><source service='UNIQUE'/></redirdev>",
@@ -208,4 +208,33 @@ fn all_state_that_cannot_be_stored_is_named() {
         "disk vda needs the libvirt secret KEPT",
     ];
     assert_eq!(omissions(&xml).unwrap(), expected);
+}
+
+#[test]
+fn a_copy_logs_its_serial_ports_to_files_of_its_own() {
+    let xml = |name: &str, [first, second]: [&str; 2]| {
+        let port = |kind, file| format!("<{kind} type='pty'><log file='{file}'/></{kind}>");
+        let devices = [port("serial", first), port("serial", second), port("console", first)].concat();
+        format!("<domain><name>b</name>{name}<devices>{devices}</devices></domain>")
+    };
+    let own = ["/var/log/libvirt/qemu/b-serial0.log", "/var/log/libvirt/qemu/b-serial1.log"];
+    assert_eq!(copied(&xml("", ["/x", "/y"]), "u").unwrap(), (xml("<uuid>u</uuid>", own), Vec::new()));
+}
+
+#[test]
+fn a_backing_file_that_only_a_header_could_name_is_an_omission() {
+    let (nbd, end) = ("<source protocol='nbd' name='a'/>", "<backingStore/>");
+    let below = |format, rest| format!("<backingStore><format type='{format}'/>{nbd}{rest}</backingStore>");
+    for (format, rest, count) in [
+        ("raw", String::new(), 0),
+        ("qcow2", String::new(), 1),
+        ("qcow2", end.to_owned(), 0),
+        ("qcow2", below("raw", ""), 0),
+        ("qcow2", below("qcow2", ""), 1),
+        ("qcow2", below("qcow2", end), 0),
+    ] {
+        let disk = format!("<disk><driver type='{format}'/>{nbd}{rest}<target dev='vda'/></disk>");
+        let xml = format!("<domain><name>a</name><devices>{disk}</devices></domain>");
+        assert_eq!(omissions(&xml).unwrap().len(), count, "{disk}");
+    }
 }

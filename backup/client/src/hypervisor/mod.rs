@@ -3,7 +3,7 @@
 mod libvirt;
 mod proxmox;
 
-use crate::{Error, Guest, os};
+use crate::{Error, Guest};
 use xsan_api::ClusterStatus;
 use xsan_env::os::OsRuntime;
 use xsan_env::runtime::BoxFuture;
@@ -51,7 +51,7 @@ impl State {
 
 /// Proxmox VE, if this host has it.
 pub(crate) fn proxmox_host() -> Option<xsan_proxmox::guests::Host> {
-    xsan_proxmox::guests::Host::detect(&OsRuntime::current(), &os::root())
+    xsan_proxmox::guests::Host::detect(&OsRuntime::current(), &xsan_virt::hypervisor_root())
 }
 
 /// Proxmox VE if it is installed, and otherwise libvirt.

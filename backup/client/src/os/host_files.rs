@@ -17,11 +17,6 @@ const TPM_FILES_MAX: usize = 16;
 /// A running guest can change a file while it is read, so it counts when two reads agree.
 const READS_MAX: usize = 5;
 
-/// The directory under which the hypervisor's files are. Tests set another.
-pub(crate) fn root() -> PathBuf {
-    std::env::var_os("XSAN_HYPERVISOR_ROOT").map_or_else(|| "/".into(), PathBuf::from)
-}
-
 /// The state directory of libvirt's system instance.
 pub(crate) struct LibvirtFiles(PathBuf);
 
@@ -91,7 +86,7 @@ fn read_tpm(dir: &Path, budget: &mut usize) -> io::Result<Vec<GuestFile>> {
 
 impl LibvirtFiles {
     pub(crate) fn of_this_host() -> Self {
-        Self(root().join("var/lib/libvirt"))
+        Self(xsan_virt::hypervisor_root().join("var/lib/libvirt"))
     }
 
     pub(crate) fn is_installed(&self) -> bool {

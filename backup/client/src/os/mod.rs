@@ -7,7 +7,7 @@ mod lock;
 mod stamp;
 
 pub use freezes::FreezeRecord;
-pub(crate) use host_files::{LibvirtFiles, NewFiles, already_exists, root};
+pub(crate) use host_files::{LibvirtFiles, NewFiles, already_exists};
 pub use lock::HostLock;
 pub use stamp::guests_stamp;
 

@@ -50,10 +50,11 @@ pub(super) async fn run(client: &Client, args: RollbackArgs, output: Output) -> 
         None => None,
     };
     let (stored, created_millis, request) = match &backup {
-        Some(backup) => {
-            let volumes = backup.stored.disks.iter().map(|(_, volume)| volume.clone()).collect();
-            (Some(backup.stored.clone()), backup.created_millis, BeginRollback { point: None, volumes })
-        }
+        Some(backup) => (
+            Some(backup.stored.clone()),
+            backup.created_millis,
+            BeginRollback { point: None, volumes: backup.volumes() },
+        ),
         None => {
             let found =
                 client.list_guest_points(id).await?.into_iter().find(|it| it.name == point).ok_or_else(|| {

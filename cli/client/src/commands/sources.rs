@@ -5,7 +5,7 @@ use super::{Failure, Output, consent, output, warnings};
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
-use xsan_api::{CreateImport, DeleteVolume, GiveUpSource, MoveSource, SourceLocation, VolumeInfo, command};
+use xsan_api::{CreateImport, GiveUpSource, MoveSource, SourceLocation, VolumeInfo, command};
 use xsan_types::format_bytes;
 use xsan_virt::image::Format;
 
@@ -95,15 +95,6 @@ pub(super) async fn create(client: &Client, request: &CreateImport) -> Result<Vo
         volume.name
     ));
     Ok(volume)
-}
-
-/// Deletes a volume that was just created, and describes the outcome.
-pub(super) async fn undo(client: &Client, VolumeInfo { name, .. }: &VolumeInfo) -> String {
-    let request = DeleteVolume { now: true, ..DeleteVolume::default() };
-    match client.delete_volume(name, &request).await {
-        Ok(_) => format!("volume {name} was deleted"),
-        Err(error) => format!("volume {name} was not deleted: {error}"),
-    }
 }
 
 pub(super) async fn run(client: &Client, command: SourceCommand, output: Output) -> Result<(), Failure> {

@@ -9,13 +9,15 @@ use crate::paths::Path;
 use crate::status::cluster_status;
 use axum::Json;
 use axum::extract::Query;
-use raft_meta::MetaState;
+use raft_meta::{BackupSettings, MetaState};
 use serde::Deserialize;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{
     ApiError, Caller, CreateGuestPoint, Done, GuestDefinition, GuestInfo, GuestPoint, GuestQuery, PointQuery, Role,
     command, op,
 };
+use xsan_cluster::backup_tasks::AllGuests;
 use xsan_cluster::guests::{Definition, GuestId, GuestRecord};
 use xsan_cluster::points::{Point, PointKey, is_state_volume};
 use xsan_cluster::{ClusterError, refused};
@@ -71,7 +73,23 @@ async fn list(admin: Admin, Query(query): Query<GuestQuery>) -> Answer<Vec<Guest
 }
 
 async fn show(admin: Admin, Path(name): Path<String>, Query(query): Query<GuestQuery>) -> Answer<GuestInfo> {
-    Ok(Json(GuestInfo::find(&all(&admin, query).await, &name)?.clone()))
+    let found = GuestInfo::find(&all(&admin, query).await, &name).cloned();
+    Ok(Json(found.map_err(|error| with_repositories(&admin.cluster.view(), error))?))
+}
+
+/// A schedule of all guests forgets a deleted guest, but keeps its backups.
+fn with_repositories(view: &MetaState, mut error: ApiError) -> ApiError {
+    let schedules = view.backup_schedules.values().filter(|it| AllGuests::of(view, it.id).is_some());
+    let list = |BackupSettings { place, key_file, .. }: &BackupSettings| match key_file {
+        Some(file) => format!("`{}`", command!("backup list {} --key-file {} --guests", place, file)),
+        None => format!("`{}`", command!("backup list {} --guests", place)),
+    };
+    let lists = BTreeSet::from_iter(schedules.map(|it| &it.settings).filter(|it| !it.is_local()).map(list));
+    if error.error_kind() == ErrorKind::NotFound && !lists.is_empty() {
+        let lists = Vec::from_iter(lists).join(" and ");
+        error.next_step = Some(format!("see `xsan virt list`; a deleted guest keeps its backups, see {lists}"));
+    }
+    error
 }
 
 fn name_of(view: &MetaState, volume: VolumeId) -> Option<String> {
@@ -161,7 +179,9 @@ async fn create_point(
         let (point, fault) = scheduler.create_point(id, &selected, Author::User(request.name.as_deref())).await?;
         let mut shown = shown(&admin.cluster.view(), &point);
         shown.omissions.extend(fault.map(|fault| fault.message).filter(|text| !point.omissions.contains(text)));
-        shown.omissions.extend(subject.guest.into_iter().flat_map(|(_, record)| record.parts.omissions));
+        shown
+            .omissions
+            .extend(subject.guest.into_iter().flat_map(|(_, it)| [it.parts.omissions, it.parts.exclusions].concat()));
         Ok(Json(shown))
     })
     .await

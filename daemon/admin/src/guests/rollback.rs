@@ -7,6 +7,7 @@ use crate::clients::while_unused;
 use crate::commit;
 use crate::handler::{Admin, Answer, detached, find_volume};
 use crate::paths::Path;
+use crate::sources::mark_suspect;
 use axum::Json;
 use raft_meta::ownership::OwnershipCommand;
 use raft_meta::{Batch, Incomplete, IncompleteCommand, MetaError, MetaState};
@@ -63,13 +64,11 @@ fn mark(volume: VolumeId, token: u64, replaces: Option<u64>) -> IncompleteComman
 fn check_changeable(view: &MetaState, id: GuestId, volumes: &BTreeSet<VolumeId>) -> Result<(), ClusterError> {
     let name = |volume| name_of(view, volume).unwrap_or_default();
     let unusable = volumes.iter().find_map(|it| Some(format!("volume {} is {}", name(*it), skip_reason(view, *it)?)));
-    let of_other = |(_, other): Guest| {
-        let volume = other.parts.volumes(view).find(|it| volumes.contains(it))?;
-        Some(format!("guest {} also uses volume {}", other.name, name(volume)))
+    let of_other = |it: &VolumeId| {
+        Some(format!("guest {} also uses volume {}", GuestRecord::other_user(view, id, *it)?.name, name(*it)))
     };
-    let mut others = GuestRecord::all(view).filter(|(other, it)| *other != id && it.is_defined());
     let advice = "correct that, or restore a copy with `xsan virt restore --name`";
-    let obstacle = unusable.or_else(|| others.find_map(of_other));
+    let obstacle = unusable.or_else(|| volumes.iter().find_map(of_other));
     obstacle
         .map_or(Ok(()), |text| Err(refused(ErrorKind::Invalid, format!("cannot roll the guest back: {text}"), advice)))
 }
@@ -96,7 +95,7 @@ async fn keep_and_mark(
     let view = admin.current_view().await;
     // The guest must not start on the disks that the target lacks either.
     let mut volumes = volumes.clone();
-    volumes.extend(selected.volumes.iter().filter(|it| !is_shared(&view, *id, **it)));
+    volumes.extend(selected.volumes.iter().filter(|it| GuestRecord::other_user(&view, *id, **it).is_none()));
     check_changeable(&view, *id, &volumes)?;
     for volume in volumes.iter().filter_map(|volume| view.volume(*volume)) {
         let in_use = |clients| ClusterError::RollbackInUse { name: volume.name.to_string(), clients };
@@ -130,12 +129,6 @@ async fn keep_and_mark(
     Ok(before)
 }
 
-/// Whether another guest uses a volume.
-fn is_shared(view: &MetaState, id: GuestId, volume: VolumeId) -> bool {
-    GuestRecord::all(view)
-        .any(|(other, it)| other != id && it.is_defined() && it.parts.volumes(view).any(|it| it == volume))
-}
-
 /// The volumes of a point whose content differs from it. Others, such as a backing volume, may be in use by other guests.
 async fn changed_since(
     admin: &Admin,
@@ -145,7 +138,8 @@ async fn changed_since(
 ) -> Result<BTreeSet<VolumeId>, ClusterError> {
     let mut changed = BTreeSet::new();
     for volume in point.volumes.keys().filter(|it| !is_state_volume(view, **it)).filter_map(|it| view.volume(*it)) {
-        if !is_shared(view, id, volume.id) || !admin.serving()?.is_unchanged(volume.name.as_str(), &point.name).await? {
+        let is_own = GuestRecord::other_user(view, id, volume.id).is_none();
+        if is_own || !admin.serving()?.is_unchanged(volume.name.as_str(), &point.name).await? {
             changed.insert(volume.id);
         }
     }
@@ -188,6 +182,10 @@ async fn roll_back(admin: &Admin, name: &str, request: BeginRollback) -> Result<
         let view = admin.current_view().await;
         let (to, pinned) = view.snapshot_named(volume, &point.name).ok_or(MetaError::NoSnapshot)?;
         let name = name_of(&view, volume).ok_or(MetaError::NoVolume(volume))?;
+        if point.suspect.contains(&volume) {
+            let reason = format!("it was rolled back to recovery point {}, in which it was suspect", point.name);
+            admin.cluster.propose(mark_suspect(volume, &reason)).await?;
+        }
         let step = async {
             let kept = serving.open_for_client(&name).await?.pin(admin.cluster.env()).await?;
             serving.roll_back(&name, to, pinned.size, kept).await

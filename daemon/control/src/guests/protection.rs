@@ -63,8 +63,13 @@ pub(super) fn gaps(view: &MetaState, guest: &GuestRecord, point: &Point) -> Vec<
     gaps
 }
 
-/// What a plan has of a guest, and whether its next run will close all gaps.
-pub(super) fn coverage(view: &MetaState, id: GuestId, guest: &GuestRecord, evidence: &Evidence) -> (Coverage, bool) {
+/// What a plan has of a guest, and how severe its gaps are: `Info` if its next run will close them all.
+pub(super) fn coverage(
+    view: &MetaState,
+    id: GuestId,
+    guest: &GuestRecord,
+    evidence: &Evidence,
+) -> (Coverage, Option<Severity>) {
     let Evidence { kind, plan, place, mut point, late_seconds, is_working, .. } = evidence.clone();
     if let Some(of_other) = point.as_mut().filter(|_| evidence.guest != Some(id)) {
         (of_other.has_definition, of_other.has_firmware, of_other.has_tpm) = (false, false, false);
@@ -76,14 +81,16 @@ pub(super) fn coverage(view: &MetaState, id: GuestId, guest: &GuestRecord, evide
         Some((_, Some(Doubt::Unchecked(text)))) => (Protection::Unknown, gap(text, false)),
         Some((point, None)) => match gaps(view, guest, point) {
             gaps if kind == PointKind::Snapshot => (Protection::Local, gaps),
-            gaps if !gaps.is_empty() => (Protection::Partial, gaps),
+            gaps if !gaps.is_empty() || !guest.parts.exclusions.is_empty() => (Protection::Partial, gaps),
             gaps => (if late_seconds.is_some() { Protection::Late } else { Protection::Protected }, gaps),
         },
     };
     // A plan that fails has a problem of its own, which need not be repeated for each of its new guests.
     let is_passing = (is_working || point.is_none()) && gaps.iter().all(|gap| gap.is_new);
-    let (point_millis, gaps) = (point.map(|it| it.created_millis), gaps.into_iter().map(|gap| gap.text).collect());
-    (Coverage { kind, plan, place, protection, point_millis, gaps }, is_passing)
+    let severity = (!gaps.is_empty()).then_some(if is_passing { Severity::Info } else { Severity::Warning });
+    // What the administrator has excluded is missing too, but is no problem.
+    let gaps = gaps.into_iter().map(|gap| gap.text).chain(guest.parts.exclusions.iter().cloned()).collect();
+    (Coverage { kind, plan, place, protection, point_millis: point.map(|it| it.created_millis), gaps }, severity)
 }
 
 fn title(coverage: &Coverage) -> String {
@@ -154,11 +161,11 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) 
         }
         let (mut plans, mut lasting, mut is_waiting) = (Vec::new(), Vec::new(), false);
         for one in found.into_iter().map(|at| &evidence[*at]) {
-            let (coverage, is_passing) = coverage(view, id, &guest, one);
+            let (coverage, severity) = coverage(view, id, &guest, one);
             // A plan of volumes and a manual snapshot promise nothing about the rest of a guest.
-            if one.guest == Some(id) && !one.plan.is_empty() && guest.is_defined() && !coverage.gaps.is_empty() {
-                is_waiting |= is_passing;
-                lasting.extend((!is_passing).then(|| describe(&coverage)));
+            if one.guest == Some(id) && !one.plan.is_empty() && guest.is_defined() {
+                is_waiting |= severity == Some(Severity::Info);
+                lasting.extend((severity == Some(Severity::Warning)).then(|| describe(&coverage)));
             }
             plans.push((coverage, one));
         }
@@ -192,7 +199,7 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) 
             disks: guest.parts.disks.iter().map(disk).collect(),
             has_firmware: guest.parts.has_firmware,
             has_tpm: guest.parts.has_tpm,
-            omissions: guest.parts.omissions.clone(),
+            omissions: [&guest.parts.omissions[..], &guest.parts.exclusions].concat(),
             size: own().map(|volume| volume.size).sum(),
             live_bytes: own().map(|volume| volume.live_bytes).sum(),
             protection,

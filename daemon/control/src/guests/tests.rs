@@ -45,6 +45,11 @@ fn store(view: &mut MetaState, id: u64, record: &GuestRecord) {
     view.apply(&records.into()).unwrap();
 }
 
+fn backup(point: Point, late_seconds: Option<u64>) -> Evidence {
+    let (kind, plan, guest, volumes) = (PointKind::Backup, String::new(), Some(GuestId(1)), [].into());
+    Evidence { kind, plan, place: None, guest, volumes, point: Some(point), late_seconds, is_working: true }
+}
+
 #[test]
 fn only_a_host_that_runs_a_guest_takes_its_record_from_another() {
     let mut view = cluster();
@@ -96,18 +101,7 @@ fn each_part_that_a_point_lacks_is_a_gap() {
     let disks = vec![("vda".into(), VolumeId(1))];
     let point = Point { volumes, disks, has_definition: true, has_firmware: true, has_tpm: true, ..Point::default() };
     let state_of = |id, guest: &GuestRecord, point: Point, late_seconds| {
-        let (kind, plan, volumes) = (PointKind::Backup, String::new(), [].into());
-        let evidence = Evidence {
-            kind,
-            plan,
-            place: None,
-            guest: Some(GuestId(1)),
-            volumes,
-            point: Some(point),
-            late_seconds,
-            is_working: true,
-        };
-        coverage(&view, GuestId(id), guest, &evidence).0.protection
+        coverage(&view, GuestId(id), guest, &backup(point, late_seconds)).0.protection
     };
     let state = |guest: &GuestRecord, point: Point, late_seconds| state_of(1, guest, point, late_seconds);
     assert_eq!(state_of(2, &guest, point.clone(), None), Protection::Partial, "the state of another guest");
@@ -134,6 +128,17 @@ fn each_part_that_a_point_lacks_is_a_gap() {
     for guest in [foreign, seen(&view, Some(guest), NodeId(2), sighting(Stopped, "b"))] {
         assert_eq!(Vec::from_iter(gaps(&view, &guest, &point).iter().map(|gap| gap.is_new)), [false]);
     }
+}
+
+#[test]
+fn a_guest_with_an_excluded_disk_is_partial_without_a_problem() {
+    let view = cluster();
+    let mut guest = seen(&view, None, NodeId(1), sighting(Running, "a"));
+    guest.parts.exclusions.push("disk scsi1 has backup=0".into());
+    let (volumes, disks) = ([(VolumeId(1), 1)].into(), vec![("vda".into(), VolumeId(1))]);
+    let evidence = backup(Point { volumes, disks, has_definition: true, ..Point::default() }, None);
+    let (found, severity) = coverage(&view, GuestId(1), &guest, &evidence);
+    assert_eq!((found.protection, found.gaps, severity), (Protection::Partial, guest.parts.exclusions, None));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! A volume that receives data: which blocks it asks for, and how it writes them.
 
 use crate::chunks::{Chunk, Run};
-use crate::digests::{self, Digest, UNITS, WINDOW_BLOCKS_MAX, bytes_of, unless_lost};
+use crate::digests::{self, Digest, UNITS, WINDOW_BLOCKS_MAX, unless_lost};
 use crate::protocol::{Digests, FRAME_WITHIN, Link, OfferedVolume, Read, Request};
 use crate::{Result, refused, status};
 use futures::future::{join, try_join_all};
@@ -138,7 +138,8 @@ impl Target<'_> {
     /// The ranges of `new` that must be written. The others stay shared with the history.
     async fn differences(&self, offset: u64, new: &[u8]) -> Result<Vec<Range<usize>>> {
         let blocks = offset / BLOCK_BYTES..(offset + new.len() as u64) / BLOCK_BYTES;
-        let old = if self.gets_all { self.read(blocks).await?.map_or_default(bytes_of) } else { Vec::new() };
+        let old =
+            if self.gets_all { self.read(blocks).await?.map_or_default(lsm_block::Piece::join) } else { Vec::new() };
         let blocks = (0..new.len()).step_by(BLOCK_BYTES as usize).map(|start| start..start + BLOCK_BYTES as usize);
         let mut ranges = Vec::<Range<usize>>::new();
         for block in blocks.filter(|block| old.get(block.clone()) != new.get(block.clone())) {

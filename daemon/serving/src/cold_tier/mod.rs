@@ -102,6 +102,10 @@ impl Bucket for LazyBucket {
         self.tier.lock().as_ref().map_or(Ok(()), |tier| tier.confirm_missing(segment))
     }
 
+    fn probe(&self) -> Answer<()> {
+        self.ask(Tier::probe)
+    }
+
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()> {
         self.ask(|tier| tier.delete(segments))
     }

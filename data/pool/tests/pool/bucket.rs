@@ -61,6 +61,10 @@ impl Bucket for Server {
         if self.is_unsure { Err("not found".to_owned()) } else { Ok(()) }
     }
 
+    fn probe(&self) -> Answer<()> {
+        self.answer(())
+    }
+
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()> {
         self.objects.lock().unwrap().retain(|name, _| !segments.contains(name));
         self.answer(())

@@ -246,7 +246,7 @@ async fn restore_guest(
         let definition = new.definition(client).await?;
         let Some((file, path)) = file.zip(xml.as_deref()) else {
             let defined = new.define(client, &definition).await;
-            return defined.map_err(|error| Failure::from(error).and(&after_refusal(&new, &definition, from.instant)));
+            return defined.map_err(|error| Failure::from(error).and(&after_refusal(&new, &definition)));
         };
         let written = file.as_file().write_all(definition.as_bytes());
         let written = written.and_then(|()| file.persist_noclobber(path).map(drop).map_err(|error| error.error));
@@ -276,14 +276,14 @@ fn disk_backups<'a>(store: &Store, catalog: &'a Catalog, guest: &GuestBackup) ->
     guest.disks.iter().map(|disk| catalog.disk(disk).ok_or_else(|| missing(disk))).collect()
 }
 
-/// The advice for a definition that was refused. It saves the definition, unless the volumes are deleted.
-fn after_refusal(new: &GuestRestore, definition: &str, is_instant: bool) -> String {
+/// The advice for a definition that was refused. It saves the definition.
+fn after_refusal(new: &GuestRestore, definition: &str) -> String {
     let save = || {
         let mut file = tempfile::Builder::new().prefix("xsan-guest-").tempfile().ok()?;
         file.write_all(definition.as_bytes()).ok()?;
         file.keep().ok()
     };
-    match (!is_instant).then(save).flatten() {
+    match save() {
         Some((_, path)) => {
             format!(
                 "correct the cause, or edit the definition and run `{}`; then repeat this command",

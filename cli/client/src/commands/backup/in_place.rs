@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use xsan_api::client::Client;
 use xsan_api::{ClusterStatus, GuestDiskInfo, GuestInfo, VolumeInfo};
-use xsan_backup_client::{Backup, Restore, Store, StoredGuest, identity_of, short_id};
+use xsan_backup_client::{Backup, Restore, Store, StoredGuest, has_content, identity_of, short_id};
 use xsan_types::format_bytes;
-use xsan_virt::image::{Destination, spare_bytes};
+use xsan_virt::image::spare_bytes;
 
 /// A backup that has passed its checks.
 pub(in crate::commands) struct InPlace {
@@ -31,6 +31,10 @@ fn destination<'a>(
     let is_original = |it: &&VolumeInfo| it.id == backup.volume.0 && backup.cluster.to_string() == status.cluster;
     let of_target = |disk: &GuestDiskInfo| status.volume(&disk.volume).ok().filter(|_| disk.target == target);
     status.volumes.iter().find(is_original).or_else(|| guest.disks.iter().find_map(of_target))
+}
+
+fn is_of_other(status: &ClusterStatus, guest: &GuestInfo, volume: &VolumeInfo) -> bool {
+    status.guests.iter().any(|other| other.id != guest.id && other.has_volume(&volume.name))
 }
 
 impl InPlace {
@@ -70,6 +74,14 @@ impl InPlace {
             }
             name.clone_from(&volume.name);
         }
+        // The daemon refuses to change a volume that another guest uses. A backing volume usually needs no change.
+        for volume in status.volumes.iter().filter(|it| is_of_other(status, guest, it)) {
+            if let Some(backup) = backups.get(&volume.name)
+                && has_content(volume, &store, backup).await?
+            {
+                backups.remove(&volume.name);
+            }
+        }
         // The present content stays in a recovery point, so nothing is freed.
         let mut needed = BTreeMap::<&str, u64>::new();
         for (name, backup) in &backups {
@@ -87,12 +99,16 @@ impl InPlace {
         Ok(Self { stored, created_millis: record.made_at, store, backups })
     }
 
+    /// The volumes whose content must be replaced.
+    pub fn volumes(&self) -> Vec<String> {
+        self.backups.keys().cloned().collect()
+    }
+
     /// Replaces the content of the volumes, which have the mark `token`.
     pub async fn write(&self, client: &Client, token: u64) -> Result<(), Failure> {
         unless_interrupted(observed(async |observer| {
             for (name, backup) in &self.backups {
-                Destination::marked(client, name, token).await?.clear(backup.bytes).await?;
-                Restore::into_marked(client, &self.store, backup.id, (name, token), observer).await?;
+                Restore::in_place(client, &self.store, backup, (name, token), observer).await?;
             }
             Ok(())
         }))

@@ -1,7 +1,7 @@
 //! `xsan backup restore`.
 
+use super::observed;
 use super::place::Repository;
-use super::{observed, observer};
 use crate::commands::arguments::name;
 use crate::commands::image::{NewVolume, unless_interrupted};
 use crate::commands::{Failure, Output, output, sources, warnings};
@@ -10,6 +10,7 @@ use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{ClusterStatus, CreateImport, SourceLocation};
 use xsan_backup_client::{Backup, Restore, Store, short_id};
+use xsan_virt::image::{self, Destination};
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
@@ -75,14 +76,15 @@ pub(super) async fn restore_all(
     define: impl AsyncFnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let replaces = guest == Some(ForGuest::Same);
-    if from.instant {
-        return restore_instantly(client, store, backups, from, replaces, define).await;
-    }
     let mut restores = Vec::new();
     let mut result = async {
         for (backup, name) in backups {
             let new = Restore::with_policy(client, store, backup.id, from.new.clone().into()).await?;
-            restores.push(Restore::create(client, backup, name, new).await?);
+            // A volume that exists may be left by an interrupted restore.
+            restores.push(match from.instant && client.volume(name).await.is_err() {
+                true => import(client, store, (backup, name), from, new).await?,
+                false => Restore::create(client, backup, name, new).await?,
+            });
         }
         if !from.allow_plain {
             refuse_plain_copies(&client.status().await?, backups)?;
@@ -106,39 +108,30 @@ pub(super) async fn restore_all(
     result
 }
 
-async fn restore_instantly(
+/// Creates a volume that has the backup as its source.
+async fn import(
     client: &Client,
     store: &Store,
-    backups: &[(&Backup, String)],
+    (backup, name): (&Backup, &str),
     from: &Origin,
-    replaces: bool,
-    define: impl AsyncFnOnce() -> Result<(), Failure>,
-) -> Result<(), Failure> {
+    image::NewVolume { pool, policy }: image::NewVolume,
+) -> Result<Restore, Failure> {
     let key_file = from.repository.key_file.as_deref().map(sources::absolute).transpose()?;
-    let mut created = Vec::new();
-    let mut result = async {
-        for (backup, name) in backups {
-            let (place, key_file, id) = (store.place.to_string(), key_file.clone(), backup.id.to_string());
-            let xsan_virt::image::NewVolume { pool, policy } =
-                Restore::with_policy(client, store, backup.id, from.new.clone().into()).await?;
-            let (name, source) = (name.clone(), SourceLocation::Backup { place, key_file, id });
-            let allow_plain = from.allow_plain;
-            let request = CreateImport { name, source, size: None, pool, policy, encrypt: false, allow_plain };
-            created.push(sources::create(client, &request).await?);
-            Restore::traits(client, store, backup.id, &request.name, replaces, &observer()).await?;
-        }
-        if !from.allow_plain {
-            refuse_plain_copies(&client.status().await?, backups)?;
-        }
-        define().await
-    }
-    .await;
-    for volume in created {
-        if let Err(error) = result {
-            result = Err(error.and(&sources::undo(client, &volume).await));
-        }
-    }
-    result
+    let source = SourceLocation::Backup { place: store.place.to_string(), key_file, id: backup.id.to_string() };
+    let mark = Destination::mark_for_backup(backup.id.0);
+    let (token, incomplete, allow_plain) = (mark.token, Some(mark), from.allow_plain);
+    let request = CreateImport {
+        name: name.to_owned(),
+        source,
+        size: None,
+        pool,
+        policy,
+        encrypt: false,
+        allow_plain,
+        incomplete,
+    };
+    sources::create(client, &request).await?;
+    Ok(Restore::of_import(client, backup, name, token).await?)
 }
 
 /// Refuses to put the data of an encrypted volume into a plain one.

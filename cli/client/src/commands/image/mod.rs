@@ -113,7 +113,16 @@ pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) ->
     if args.instant {
         let (source, NewVolume { pool, policy }) =
             (sources::image_location(&image, format, trusted, ignore_snapshots)?, new);
-        let request = CreateImport { name: volume, source, size, pool, policy, encrypt: false, allow_plain: false };
+        let request = CreateImport {
+            name: volume,
+            source,
+            size,
+            pool,
+            policy,
+            encrypt: false,
+            allow_plain: false,
+            incomplete: None,
+        };
         let volume = sources::create(client, &request).await?;
         let text =
             format!("volume {} is ready, and is being copied from {}: {}", volume.name, request.source, volume.uri);
