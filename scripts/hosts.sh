@@ -1,0 +1,75 @@
+# Hosts on one machine, each with its own XSAN and libvirt daemons. They are numbered from 1 to 9. Sourced after lib.sh, never run.
+# shellcheck shell=bash
+PATH=$PATH:/usr/sbin:/sbin
+namespace=() daemon=()
+
+# prepare_hosts NAME: installs libvirt, builds the program, and creates $run.
+prepare_hosts() {
+  ((EUID == 0)) || die "this test needs root"
+  [[ $(uname -m) == x86_64 ]] || die "this test needs x86-64"
+  ensure_packages libvirtd:libvirt-daemon /usr/share/doc/libvirt-daemon-driver-qemu:libvirt-daemon-driver-qemu virsh:libvirt-clients jq:jq ip:iproute2
+  build_xsan release
+  run=$(mktemp -d "${TMPDIR:-/var/tmp}/xsan-$1.XXXXXX")
+  trap 'rm -rf --one-file-system "$run"' EXIT
+  chmod 755 "$run"
+  mkdir "$run/bin"
+  cp "$XSAN" "$run/bin/xsan"
+  export run PATH=$run/bin:$PATH
+}
+
+# isolated COMMAND...: runs it as process 1 of new namespaces. All processes and mounts end with it.
+isolated() { unshare --mount --net --pid --fork --kill-child --mount-proc sh -c 'ip link set lo up && exec "$@"' sh "$@"; }
+
+# on HOST COMMAND...
+on() { nsenter --target "${namespace[$1]}" --mount --uts "${@:2}"; }
+fail() {
+  tail -n 15 "$run"/h?/*.log "$run"/h?/var/log/libvirt/qemu/*.log "$run/console" 2>/dev/null || true
+  on 1 xsan health || true
+  die "$*"
+}
+must() { "$@" >"$run/output" 2>&1 || fail "$*: $(cat "$run/output")"; }
+eventually() {
+  local end=$((SECONDS + 180))
+  until "$@" >"$run/output" 2>&1; do
+    ((SECONDS < end)) || fail "$*: $(cat "$run/output")"
+    sleep 0.2
+  done
+}
+start_daemon() {
+  nsenter --target "${namespace[$1]}" --mount --uts xsan node run --config /var/lib/xsan/xsan.toml >>"$run/h$1/xsan.log" 2>&1 &
+  daemon[$1]=$!
+}
+kill_daemon() {
+  kill -KILL "${daemon[$1]}"
+  wait "${daemon[$1]}" 2>/dev/null || true
+}
+is_up() { on "$2" xsan node list --output json | jq -e ".[] | select(.name == \"h$1\" and .state == \"up\")"; }
+
+# boot_host HOST [PEER]: it joins the cluster of PEER, or creates one. It has its own name, /run, /var, /dev/shm and /etc/libvirt.
+boot_host() {
+  local dir=$run/h$1 peer=${2:-$1} how=(cluster init) place
+  mkdir -p "$dir"/{run,var/lib,var/log/libvirt/qemu,var/cache,etc/libvirt/hooks/qemu.d,work}
+  install "$ROOT/packaging/libvirt-hook" "$dir/etc/libvirt/hooks/qemu.d/xsan"
+  printf 'host_uuid = "%s"\nauth_unix_rw = "none"\nauth_unix_ro = "none"\n' "$(cat /proc/sys/kernel/random/uuid)" >"$dir/etc/libvirt/libvirtd.conf"
+  { cat /etc/passwd && echo 'libvirt-qemu:x:64055:64055::/:/bin/false'; } >"$dir/etc/passwd"
+  { cat /etc/group && echo 'libvirt-qemu:x:64055:'; } >"$dir/etc/group"
+  unshare --mount --uts sleep infinity &
+  namespace[$1]=$!
+  eventually grep -qx sleep "/proc/$!/comm"
+  must on "$1" hostname "h$1"
+  must on "$1" mount -t overlay none -o "lowerdir=/etc,upperdir=$dir/etc,workdir=$dir/work" /etc
+  must on "$1" mount -t tmpfs none /dev/shm
+  for place in run var/lib var/log var/cache; do must on "$1" mount --bind "$dir/$place" "/$place"; done
+  ((peer == $1)) || how=(node join "$(on "$peer" xsan cluster token --output json | jq -r .token)" --peer "127.0.0.1:740$peer")
+  must on "$1" xsan "${how[@]}" --listen "127.0.0.1:740$1" --address "127.0.0.1:740$1" --device-size 1GiB --no-start
+  start_daemon "$1"
+  eventually is_up "$1" "$peer"
+}
+
+# start_libvirt HOST [SETTING...]: the settings are further lines of qemu.conf.
+start_libvirt() {
+  printf '%s\n' 'user = "libvirt-qemu"' 'group = "libvirt-qemu"' 'namespaces = []' 'cgroup_controllers = []' 'security_driver = "none"' \
+    'stdio_handler = "file"' "${@:2}" | on "$1" tee /etc/libvirt/qemu.conf >/dev/null
+  on "$1" libvirtd >"$run/h$1/libvirtd.log" 2>&1 &
+  eventually on "$1" virsh list
+}
