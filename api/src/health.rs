@@ -149,6 +149,13 @@ macro_rules! health_codes {
                 }
             }
 
+            /// The kind of object that the subjects of its problems name. That of a device is its node.
+            pub fn subject_kind(&self) -> Option<$crate::ObjectKind> {
+                use $crate::ObjectKind;
+                let kind = self.description().subject.or_else(|| ObjectKind::of_code(self.as_str()))?;
+                Some(if kind == ObjectKind::Device { ObjectKind::Node } else { kind })
+            }
+
             /// Its row of the table.
             pub fn description(&self) -> $crate::health::Description {
                 use $crate::health::Description;

@@ -643,6 +643,13 @@ health_codes! {
         page: "use/replication.md",
         role: CauseOf(REPLICATION),
     }
+    /// The other site of replication groups does not respond, so they are not replicated.
+    REPLICATION_PEER_SILENT {
+        severities: &[Warning],
+        action: "Check that site and the link. If it is lost and was the primary, promote the groups with `--force`.",
+        page: "recover/site.md",
+        role: CauseOf(REPLICATION),
+    }
     /// The metadata replica of a node is damaged or missing.
     REPLICA_DAMAGED {
         severities: &[Warning],

@@ -167,3 +167,10 @@ pub struct MuteInfo {
     /// The end, in milliseconds since 1970.
     pub until_millis: u64,
 }
+
+impl MuteInfo {
+    /// Whether it applies to this problem.
+    pub fn covers(&self, problem: &crate::Problem) -> bool {
+        self.code == problem.code.as_str() && self.subject.as_ref().is_none_or(|subject| *subject == problem.subject)
+    }
+}

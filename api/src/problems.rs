@@ -121,11 +121,8 @@ impl HealthCode {
     /// [`Problem::about`] names other objects.
     pub fn problem(self, subject: impl Display, message: impl Into<String>, advice: impl Into<Advice>) -> Problem {
         let (description, mut objects, advice) = (self.description(), ProblemObjects::default(), advice.into());
-        match description.subject.or_else(|| ObjectKind::of_code(self.as_str())) {
-            // The subject of a device's problem is its node.
-            Some(ObjectKind::Device) => objects.set(ObjectKind::Node, [&subject]),
-            Some(kind) => objects.set(kind, [&subject]),
-            None => {}
+        if let Some(kind) = self.subject_kind() {
+            objects.set(kind, [&subject]);
         }
         Problem {
             code: self,

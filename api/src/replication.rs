@@ -63,6 +63,8 @@ pub struct SiteInfo {
     pub name: String,
     /// Whether an invitation has been accepted.
     pub is_paired: bool,
+    /// Whether it has responded to the last contact.
+    pub is_reached: bool,
     /// Where it is reached.
     pub addresses: Vec<String>,
     /// Whether this cluster creates replicas of its groups.

@@ -36,6 +36,9 @@ pub struct Overview {
     pub forecasts: Vec<Forecast>,
     /// All policies.
     pub policies: Vec<PolicyInfo>,
+    /// The problems that cause no notifications.
+    #[serde(default)]
+    pub mutes: Vec<crate::MuteInfo>,
 }
 
 /// How many more failures the cluster survives now, whichever they are.

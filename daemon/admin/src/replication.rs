@@ -180,7 +180,7 @@ async fn test(
         for (volume, suspicion) in pins.into_iter().filter_map(|(pin, it)| Some((view.volume(pin.volume)?, it))) {
             let clone = format!("{}{}", volume.name, request.suffix.as_deref().unwrap_or("-test"));
             if view.volume_named(&clone).is_some() {
-                let next_step = "delete the clones of the earlier test, or pass another --suffix";
+                let next_step = "delete the clones of the earlier test, or choose another suffix";
                 return Err(
                     ApiError::new(ErrorKind::Exists, format!("volume {clone} exists already"), next_step).into()
                 );

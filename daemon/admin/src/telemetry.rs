@@ -83,8 +83,9 @@ fn millis(time: Duration) -> u64 {
 async fn overview(admin: Admin, caller: Caller) -> Answer<Overview> {
     let snapshot = snapshot(&admin).await;
     let age_millis = millis(admin.cluster.env().now().since(snapshot.taken));
-    let mut overview =
-        Overview { age_millis, now_millis: Some(admin.cluster.time().millis), ..snapshot.overview.clone() };
+    let now_millis = admin.cluster.time().millis;
+    let mutes = xsan_notify::settings::mutes(&admin.cluster.view(), now_millis);
+    let mut overview = Overview { age_millis, now_millis: Some(now_millis), mutes, ..snapshot.overview.clone() };
     overview.status.volumes.iter_mut().for_each(|volume| crate::visibility::volume(&caller, volume));
     Ok(Json(overview))
 }

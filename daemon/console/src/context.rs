@@ -2,7 +2,7 @@
 
 use crate::fields::Fields;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{ApiError, Caller, DeviceInfo, DiskHealth, FORBIDDEN, NodeStatus, Overview, Role, VolumeInfo};
+use xsan_api::{ApiError, Caller, DeviceInfo, DiskHealth, FORBIDDEN, NodeStatus, Overview, ReplicationInfo, Role, VolumeInfo};
 use xsan_env::Env;
 
 /// A request with its user, and the [`Overview`] that it dereferences to.
@@ -16,6 +16,8 @@ pub(crate) struct Context {
     pub fields: Fields,
     /// The script sent the request to update an open page.
     pub is_refresh: bool,
+    /// The user has submitted a form.
+    pub is_submitted: bool,
     /// The cluster's time.
     pub now_millis: u64,
     overview: Overview,
@@ -36,11 +38,12 @@ impl Context {
         csrf: String,
         fields: Fields,
         is_refresh: bool,
+        is_submitted: bool,
     ) -> Result<Self, ClientError> {
         let caller = client.whoami().await?;
         let overview = client.overview().await?;
         let now_millis = overview.now_millis.unwrap_or_else(|| env.wall_millis());
-        Ok(Self { env: env.clone(), client, caller, csrf, fields, is_refresh, now_millis, overview })
+        Ok(Self { env: env.clone(), client, caller, csrf, fields, is_refresh, is_submitted, now_millis, overview })
     }
 
     pub(crate) fn require(&self, role: Role) -> Result<(), ClientError> {
@@ -69,6 +72,11 @@ impl Context {
     pub(crate) fn selected_device(&self) -> Result<(&NodeStatus, &DeviceInfo), ApiError> {
         let id = self.fields.text("device");
         self.status.devices().find(|(_, device)| device.id == id).ok_or_else(|| ApiError::not_found("device", id))
+    }
+
+    /// The replication group that has a volume.
+    pub(crate) fn group_of(&self, volume: &str) -> Option<&ReplicationInfo> {
+        self.status.replication.iter().find(|group| group.volumes.iter().any(|name| name == volume))
     }
 
     pub(crate) fn pool_names(&self) -> Vec<String> {

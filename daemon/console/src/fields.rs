@@ -35,7 +35,7 @@ impl Fields {
 
 /// The name of a volume, snapshot, pool or policy.
 pub(crate) fn name(text: &str) -> Result<String, ClientError> {
-    labelled("name", values::name(text))
+    labelled("Name", values::name(text))
 }
 
 /// The items of a list with commas.
@@ -45,7 +45,7 @@ pub(crate) fn items(text: &str) -> Vec<String> {
 
 /// Names the field in the error of its parser.
 pub(crate) fn labelled<T>(label: &str, parsed: Result<T, impl Display>) -> Result<T, ClientError> {
-    parsed.map_err(|error| invalid(format!("invalid {label}: {error}"), ""))
+    parsed.map_err(|error| invalid(format!("invalid value for {label:?}: {error}"), ""))
 }
 
 pub(crate) fn invalid(message: impl Into<String>, next_step: &str) -> ClientError {

@@ -138,11 +138,11 @@ impl Visit {
         if self.is_post && path == "/logout" {
             return Ok(self.end_session("/login"));
         }
-        let cx = Context::load(&self.env, self.client.with_token(&token), csrf, fields, self.is_refresh).await?;
+        let cx = Context::load(&self.env, self.client.with_token(&token), csrf, fields, self.is_refresh, self.is_post).await?;
         let action = actions::at(path);
         let section = action.map_or_else(|| Section::of(path), |action| action.section);
         let (page, mut notice) = match action {
-            Some(action) => match actions::serve(&cx, action, self.is_post).await {
+            Some(action) => match actions::serve(&cx, action).await {
                 Ok(actions::Step::Done { outcome, command, back }) => {
                     return Ok(self.conclude(outcome, &command, &back));
                 }

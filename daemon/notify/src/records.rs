@@ -39,7 +39,7 @@ macro_rules! stored {
         }
     )*};
 }
-stored!(Target = "target/", Sent = "sent/", Failure = "failure/", Mute = "mute/", ClusterName = "name/");
+stored!(Target = "target/", Sent = "sent/", Failure = "failure/", Mute = "mute/", MutedObject = "muted/", ClusterName = "name/");
 
 /// Where messages go. It has no `Debug`, because it contains secrets.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,3 +151,7 @@ pub(crate) struct ClusterName(pub String);
 /// When a problem is reported again. Its name is `CODE/SUBJECT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mute(pub u64);
+
+/// The ID of the node, pool or volume that a [`Mute`] of the same name is meant for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MutedObject(pub u64);

@@ -1,6 +1,6 @@
 //! Adds, lists and removes targets and mutes. Changes are added to a transaction.
 
-use crate::records::{ClusterName, Failure, Mail, Mute, Sent, Stored, Target};
+use crate::records::{ClusterName, Failure, Mail, Mute, MutedObject, Sent, Stored, Target};
 use crate::transport::{certificates, is_loopback};
 use lettre::message::Mailbox;
 use raft_meta::copy::lost_targets;
@@ -9,7 +9,7 @@ use reqwest::Url;
 use xsan_api::text::time_of;
 use xsan_api::{
     ApiError, CreateNotificationTarget, HealthCode, MailSecurity, MailSettings, MuteInfo, MuteProblem,
-    NotificationKind, NotificationTargetInfo, Problem, command,
+    NotificationKind, NotificationTargetInfo, ObjectKind, Problem, command,
 };
 use xsan_cluster::ClusterError;
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound};
@@ -191,14 +191,37 @@ pub fn problems(view: &MetaState) -> Vec<Problem> {
     failing.map(problem).chain(lost_targets(view).filter(|_| view.recoveries() > 0).map(lost)).collect()
 }
 
+/// The object that the name of a mute refers to now.
+fn muted_object(view: &MetaState, name: &str) -> Option<MutedObject> {
+    let (code, subject) = name.split_once('/')?;
+    Some(MutedObject(match HealthCode::ALL.iter().find(|known| known.as_str() == code)?.subject_kind()? {
+        ObjectKind::Node | ObjectKind::Device => view.node_named(subject)?.id.0.into(),
+        ObjectKind::Pool => view.pool_named(subject)?.id.0.into(),
+        ObjectKind::Volume => view.volume_named(subject)?.id.0,
+    }))
+}
+
+/// A mute also ends with its object, so that it never silences a successor of the same name.
+fn lasts(view: &MetaState, (name, Mute(until_millis)): &(&str, Mute), now_millis: u64) -> bool {
+    *until_millis > now_millis && MutedObject::find(view, name).is_none_or(|it| Some(it) == muted_object(view, name))
+}
+
 /// The mutes that have not ended.
 pub fn mutes(view: &MetaState, now_millis: u64) -> Vec<MuteInfo> {
     let info = |(name, Mute(until_millis)): (&str, Mute)| {
-        let (code, subject) = name.split_once('/').filter(|_| until_millis > now_millis)?;
+        let (code, subject) = name.split_once('/')?;
         let subject = Some(subject.to_owned()).filter(|subject| !subject.is_empty());
         Some(MuteInfo { code: code.to_owned(), subject, until_millis })
     };
-    Mute::all(view).filter_map(info).collect()
+    Mute::all(view).filter(|mute| lasts(view, mute, now_millis)).filter_map(info).collect()
+}
+
+fn bind_mute(view: &MetaState, records: &mut Transaction, name: &str, object: Option<MutedObject>) {
+    match object {
+        Some(object) => object.put(view, records, name),
+        None if MutedObject::find(view, name).is_some() => MutedObject::delete(view, records, name),
+        None => {}
+    }
 }
 
 /// Mutes a problem, or ends that. It also deletes the mutes that have ended.
@@ -223,8 +246,11 @@ pub fn mute(
     }
     let (name, until_millis) = (format!("{code}/{shown}"), now_millis + u64::from(*seconds) * 1000);
     let others = Mute::all(view).filter(|(other, _)| *other != name);
-    let (current, ended): (Vec<_>, Vec<_>) = others.partition(|(_, Mute(until))| *until > now_millis);
-    ended.into_iter().for_each(|(name, _)| Mute::delete(view, records, name));
+    let (current, ended): (Vec<_>, Vec<_>) = others.partition(|mute| lasts(view, mute, now_millis));
+    for (name, _) in ended {
+        Mute::delete(view, records, name);
+        bind_mute(view, records, name, None);
+    }
     match seconds {
         0 if Mute::find(view, &name).is_none() => {
             return Err(ApiError::new(NotFound, "this problem is not muted", "see `xsan notify list`"));
@@ -233,5 +259,6 @@ pub fn mute(
         _ if current.len() >= MUTES_MAX => return invalid(format!("at most {MUTES_MAX} problems can be muted"), ""),
         _ => Mute(until_millis).put(view, records, &name),
     }
+    bind_mute(view, records, &name, muted_object(view, &name).filter(|_| *seconds > 0));
     Ok(MuteInfo { code, subject: subject.clone(), until_millis })
 }

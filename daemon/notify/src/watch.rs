@@ -80,8 +80,7 @@ pub(crate) struct Watch {
 
 impl Check {
     fn is_muted(&self, problem: &Problem) -> bool {
-        let covers = |mute: &MuteInfo| mute.subject.as_ref().is_none_or(|subject| *subject == problem.subject);
-        self.mutes.iter().any(|mute| mute.code == problem.code.as_str() && covers(mute))
+        self.mutes.iter().any(|mute| mute.covers(problem))
     }
 
     /// The signs of an incident, each with the least age at which it is reported; `None` if it is muted or planned.

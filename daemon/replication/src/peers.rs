@@ -158,6 +158,7 @@ fn info(view: &MetaState, name: &str, peer: Peer) -> SiteInfo {
     SiteInfo {
         name: name.to_owned(),
         is_paired: peer.key.is_some(),
+        is_reached: peer.is_reached,
         addresses: peer.addresses,
         accepts_groups: peer.accepts_groups,
         pool: peer.pool.and_then(|pool| Some(view.pools.get(&pool)?.name.to_string())),

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::records::{AllGuests, Fault, Flaw, Group, Named, Peer, Point, Role, Selection, Unfound, name_at};
 use raft_meta::MetaState;
-use xsan_api::text::{in_words, names};
+use xsan_api::text::{counted, in_words, names};
 use xsan_api::{
     ClusterStatus, HealthCode, JobStatus, Problem, RecoveryPoint, ReplicationInfo, ReplicationRole,
     ReplicationTransfer, Severity, command,
@@ -211,19 +211,27 @@ pub fn show(view: &MetaState, name: &str, now_millis: u64) -> Result<Replication
     Ok(ReplicationInfo { points, ..info(view, name, &group, now_millis).0 })
 }
 
+fn peer_problem(view: &MetaState, name: &str, peer: Peer) -> Option<Problem> {
+    let Fault { message, next_step, is_lasting } = peer.fault?;
+    let check = next_step.unwrap_or_default();
+    if is_lasting {
+        return Some(HealthCode::REPLICATION_FAILED.problem(name, message, check));
+    }
+    let roles = Vec::from_iter(Group::all(view).filter(|(_, group)| group.peer == name).map(|(_, group)| group.role));
+    let advice = match roles.iter().any(|role| role.is_replica()) {
+        _ if peer.is_reached || roles.is_empty() => return None,
+        true => format!("{check}; if it is lost, take over with `{}`", command!("replication promote GROUP --force")),
+        false => format!("{check}; replication then continues by itself"),
+    };
+    let message = format!("{message}, which stops the replication of {}", counted(roles.len(), "group"));
+    Some(HealthCode::REPLICATION_PEER_SILENT.problem(name, message, advice))
+}
+
 /// Adds the groups and their transfers to a status, and returns their problems.
 pub fn add_to(status: &mut ClusterStatus, view: &MetaState, now_millis: u64) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (name, peer) in Peer::all(view) {
-        if let Some(Fault { message, next_step, is_lasting: true }) = peer.fault {
-            problems.push(Problem::new(
-                HealthCode::REPLICATION_FAILED,
-                Severity::Warning,
-                name,
-                message,
-                next_step.unwrap_or_default(),
-            ));
-        }
+        problems.extend(peer_problem(view, name, peer));
     }
     for (name, plan) in AllGuests::all(view) {
         let advice =

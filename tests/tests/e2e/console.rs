@@ -1,6 +1,8 @@
 //! The web console in a real browser.
 
 mod browser;
+mod forms;
+mod sites;
 
 use browser::Browser;
 use serde_json::json;
@@ -229,7 +231,7 @@ fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
     browser.fill("token", viewer["token"].as_str().expect("a token"));
     browser.press("button");
     browser.wait_for("h1", "Volumes");
-    for page in pages.into_iter().chain(["/backups", "/guests", "/jobs", "/settings"]) {
+    for page in pages.into_iter().chain(["/backups", "/sites", "/guests", "/jobs", "/settings"]) {
         browser.open(page);
         assert_eq!(browser.text(".role"), "viewer");
         assert_eq!(browser.evaluate("document.querySelectorAll('[href^=\"/actions\"], #notice').length"), 0, "{page}");

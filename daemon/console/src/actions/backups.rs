@@ -4,6 +4,7 @@ use super::form::{Form, NAME, input};
 use super::plan::{Outcome, Planned, actions};
 use super::retention;
 use super::selection::Selection;
+use super::volumes::page_of;
 use crate::context::Context;
 use crate::fields::{self, invalid, labelled};
 use crate::view::widgets::Tone;
@@ -29,6 +30,8 @@ actions! {
         DELETE_SCHEDULE = "delete-schedule", "Delete schedule", delete_backup_schedule => delete_schedule();
     }
 }
+
+pub(super) const INSTANT: &str = "Make it usable at once. It needs the repository until a job has copied all data.";
 
 async fn add_repository(cx: &Context) -> Planned<'_> {
     let mut form = Form::new(cx, "Add a backup repository", "backup repository add");
@@ -60,7 +63,7 @@ fn no_repository(needs_key: bool) -> ClientError {
 }
 
 async fn back_up(cx: &Context) -> Planned<'_> {
-    let volumes = Selection::of(cx)?;
+    let volumes = Selection::without_replicas(cx)?;
     volumes.0.iter().try_for_each(|name| cx.status.volume(name)?.check_complete())?;
     let needs_key = volumes.0.iter().any(|name| cx.status.volume(name).is_ok_and(|it| it.encryption.is_on()));
     let usable = cx.client.list_repositories().await?.into_iter().filter(|it| it.encrypted || !needs_key);
@@ -97,9 +100,13 @@ async fn restore(cx: &Context) -> Planned<'_> {
         form.note("It is encrypted, because the original is or may have been.");
     }
     let encrypt = !backup.was_encrypted && form.checkbox("encrypt", "Encrypt it. This cannot be turned off.");
+    let instant = form.checkbox("instant", INSTANT);
     form.runs(async move {
-        let request = RestoreBackup { name: fields::name(&name)?, pool, policy, encrypt, ..RestoreBackup::default() };
+        let request = RestoreBackup { name: fields::name(&name)?, pool, policy, encrypt, instant, ..RestoreBackup::default() };
         cx.client.restore_backup(repository, id, &request).await?;
+        if instant {
+            return Ok(Outcome::at(page_of(&name), format!("volume {name} is ready, and is being restored")));
+        }
         // The page of the volume would vanish if the job fails.
         Ok(Outcome::at("/jobs", format!("the restore to volume {name} has started")))
     })
@@ -145,7 +152,7 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
     };
     let (every, at) = form.columns(|form| {
         let every = form.required(input("every", "Interval", "For example 1h, 1d or 1w.").or(&was_every));
-        (every, form.optional(input("at", "Time of day", &at_hint)))
+        (every, form.parsed_if_set(input("at", "Time of day", &at_hint), time_of_day))
     });
     let counts = old.map_or([3, 7, 4, 0, 0], |it| it.rule().counts());
     let rule = retention::ask(&mut form, Some(&every), counts, old.and_then(|it| it.time_zone.as_deref()));
@@ -155,9 +162,9 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         if old.is_none() && find(&name).is_some() {
             return Err(invalid(format!("schedule {name} already exists"), "choose another name"));
         }
-        let at_seconds = labelled("time of day", at.as_deref().map(time_of_day).transpose())?;
+        let at_seconds = at?;
         let verify_every = verify_every.as_deref().map(seconds_or_never).transpose();
-        let verify_every_seconds = labelled("time between verifications", verify_every)?;
+        let verify_every_seconds = labelled("Time between verifications", verify_every)?;
         let ChangeSchedule { every_seconds, keep, daily, weekly, monthly, yearly, time_zone } = rule?;
         let request = SetBackupSchedule {
             every_seconds,

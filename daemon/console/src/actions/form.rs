@@ -4,10 +4,11 @@
 
 use super::plan::{Outcome, Plan, Planned};
 use crate::context::Context;
-use crate::fields::Fields;
+use crate::fields::{Fields, items, labelled};
 use crate::view::widgets::{Tone, callout};
 use crate::view::words::{capitalized, prose};
 use maud::{Markup, html};
+use std::fmt::Display;
 use xsan_api::CommandLine;
 use xsan_api::client::ClientError;
 
@@ -61,7 +62,7 @@ impl<'a> Input<'a> {
         Self { word: Word::Omitted, ..self }
     }
 
-    /// Its value is hidden, and never sent back to the browser.
+    /// Its value is hidden. Only the response to a refused submission has it, so that the next one does not lack it.
     pub fn secret(self) -> Self {
         Self { is_secret: true, ..self.omitted() }
     }
@@ -82,6 +83,7 @@ pub(super) struct Loss {
 /// What an action shows for the current input.
 pub(super) struct Form<'a> {
     fields: &'a Fields,
+    is_submitted: bool,
     commands: Vec<CommandLine>,
     pub title: String,
     /// Its explanation and its controls.
@@ -94,7 +96,7 @@ pub(super) struct Form<'a> {
 impl<'a> Form<'a> {
     pub fn new(cx: &'a Context, title: impl Into<String>, subcommand: &str) -> Self {
         let commands = vec![CommandLine::new(subcommand)];
-        Self { fields: &cx.fields, commands, title: title.into(), body: html! {}, loss: None, back: None }
+        Self { fields: &cx.fields, is_submitted: cx.is_submitted, commands, title: title.into(), body: html! {}, loss: None, back: None }
     }
 
     /// Names the object of the command.
@@ -165,7 +167,7 @@ impl<'a> Form<'a> {
     fn input(&mut self, input: Input<'_>, is_required: bool) -> Option<String> {
         let Input { name, label, hint, default, word, is_secret } = input;
         let text = self.fields.or(name, default);
-        let (kind, shown) = if is_secret { ("password", "") } else { ("text", text) };
+        let (kind, shown) = (if is_secret { "password" } else { "text" }, if is_secret && !self.is_submitted { "" } else { text });
         self.show(html! {
             div.field data-key=(name) {
                 label for=(name) { (label) @if !is_required { " " span.muted { "(optional)" } } }
@@ -181,6 +183,23 @@ impl<'a> Form<'a> {
             _ => {}
         }
         value
+    }
+
+    /// A required field, and its value or an error that names the field.
+    pub fn parsed<T, E: Display>(&mut self, input: Input<'_>, parse: impl Fn(&str) -> Result<T, E>) -> Result<T, ClientError> {
+        labelled(input.label, parse(&self.required(input)))
+    }
+
+    /// The same for a field that may be empty.
+    pub fn parsed_if_set<T, E: Display>(&mut self, input: Input<'_>, parse: impl Fn(&str) -> Result<T, E>) -> Result<Option<T>, ClientError> {
+        labelled(input.label, self.optional(input).as_deref().map(parse).transpose())
+    }
+
+    /// A required list with commas, for an option that is repeated for each item.
+    pub fn list(&mut self, input: Input<'_>, option: &str) -> Vec<String> {
+        let items = items(&self.required(input.omitted()));
+        self.option(option, items.iter().cloned().chain(items.is_empty().then(|| option.to_uppercase())));
+        items
     }
 
     /// A box for the flag of the same name.
@@ -276,7 +295,7 @@ mod tests {
     fn input_stays_one_argument_of_the_command_and_a_secret_is_nowhere() {
         let fields = &Fields([("size", "1 GiB; id"), ("url", "s3cr3t")].map(|(a, b)| (a.into(), b.into())).into());
         let commands = vec![CommandLine::new("volume create")];
-        let mut form = Form { fields, commands, title: String::new(), body: html! {}, loss: None, back: None };
+        let mut form = Form { fields, is_submitted: false, commands, title: String::new(), body: html! {}, loss: None, back: None };
         let values = [NAME, input("size", "", ""), input("url", "", "").secret()].map(|input| form.required(input));
         assert_eq!((form.optional(input("pool", "", "")), form.checkbox("shared", "")), (None, false));
         assert_eq!(form.command(), "xsan volume create NAME --size '1 GiB; id'");

@@ -41,7 +41,7 @@ async fn begin_maintenance(cx: &Context) -> Planned<'_> {
     let may_fill = cx.fields.is_set("allow-waiting") || effect.is_ok_and(|effect| !effect.filling_pools.is_empty());
     let allow_waiting = may_fill && form.checkbox("allow-waiting", label);
     form.runs(async move {
-        let request = Maintenance { seconds: labelled("duration", seconds(&time))?, allow_waiting };
+        let request = Maintenance { seconds: labelled("Duration", seconds(&time))?, allow_waiting };
         cx.client.set_maintenance(name, &request).await?;
         // The node's page shows whether it can be stopped, and keeps the answer current.
         Ok(format!("node {name} is in maintenance mode; check the effect below before you stop it"))

@@ -99,7 +99,7 @@ async fn create_token(cx: &Context) -> Planned<'_> {
         false => None,
     };
     form.runs(async move {
-        let (role, seconds) = (labelled("role", role.parse())?, labelled("time", seconds(&time))?.into());
+        let (role, seconds) = (labelled("Role", role.parse())?, labelled("Valid for", seconds(&time))?.into());
         let request = CreateApiToken { name: fields::name(&name)?, role, seconds, tenant };
         let created = cx.client.create_api_token(&request).await?;
         let body = html! { p { "Copy it now. It cannot be shown again." } (command(&created.token)) };
@@ -165,8 +165,8 @@ fn ask_limits(
     let purge = form.select("purge", "Permanent deletion", if old.may_purge { "yes" } else { "no" }, &answers);
     form.option("may-purge", [&purge]);
     Ok(TenantSettings {
-        quota_bytes: labelled("quota", cx.fields.optional("quota").as_deref().map(size).transpose())?,
-        max_volumes: Some(labelled("number of volumes", count.parse())?),
+        quota_bytes: labelled("Quota", cx.fields.optional("quota").as_deref().map(size).transpose())?,
+        max_volumes: Some(labelled("Most volumes", count.parse())?),
         pools: Some(pools),
         policy: Some(policy.unwrap_or_default()),
         repositories: Some(repositories),

@@ -4,8 +4,10 @@
 //! and its submission both call it, so what runs is what was shown.
 
 pub(crate) mod backups;
+pub(crate) mod failover;
 mod form;
 pub(crate) mod grants;
+pub(crate) mod groups;
 pub(crate) mod guests;
 pub(crate) mod hosts;
 pub(crate) mod identities;
@@ -15,8 +17,9 @@ pub(crate) mod notifications;
 mod plan;
 pub(crate) mod pools;
 mod retention;
-pub(crate) mod selection;
+mod selection;
 pub(crate) mod settings;
+pub(crate) mod sites;
 pub(crate) mod snapshots;
 pub(crate) mod volume_settings;
 pub(crate) mod volumes;
@@ -30,9 +33,11 @@ use maud::html;
 pub(crate) use plan::{Action, Outcome};
 use xsan_api::client::ClientError;
 
-const ALL: [&[Action]; 14] = [
+const ALL: [&[Action]; 16] = [
     backups::ALL,
+    failover::ALL,
     grants::ALL,
+    groups::ALL,
     guests::ALL,
     hosts::ALL,
     identities::ALL,
@@ -40,8 +45,8 @@ const ALL: [&[Action]; 14] = [
     membership::ALL,
     notifications::ALL,
     pools::ALL,
-    selection::ALL,
     settings::ALL,
+    sites::ALL,
     snapshots::ALL,
     volume_settings::ALL,
     volumes::ALL,
@@ -67,12 +72,12 @@ pub(crate) fn at(path: &str) -> Option<&'static Action> {
     ALL.into_iter().flatten().find(|action| path.strip_prefix("/actions/") == Some(action.name))
 }
 
-pub(crate) async fn serve(cx: &Context, action: &Action, is_submitted: bool) -> Result<Step, ClientError> {
+pub(crate) async fn serve(cx: &Context, action: &Action) -> Result<Step, ClientError> {
     cx.require(action.role)?;
     let plan::Plan { form, run } = (action.plan)(cx).await?;
     let back = form.back.clone().unwrap_or_else(|| origin(cx, action));
     let page = render(cx, action, &form, &back);
-    if !is_submitted {
+    if !cx.is_submitted {
         return Ok(Step::Form(page, None));
     }
     if let Some(loss) = form.loss.as_ref().filter(|loss| cx.fields.text("confirm") != loss.name) {

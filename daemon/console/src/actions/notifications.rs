@@ -3,7 +3,7 @@
 use super::form::{Form, input};
 use super::plan::{Planned, actions};
 use crate::context::Context;
-use crate::fields::{self, invalid, labelled};
+use crate::fields::{self, invalid};
 use maud::html;
 use xsan_api::values::seconds;
 use xsan_api::{
@@ -92,7 +92,7 @@ async fn add(cx: &Context) -> Planned<'_> {
         let (url, secret) = ask_url(&mut form, kind);
         (None, Some(url), secret)
     };
-    let (time, mut cluster_name, mut errors_only) = (form.required(time), None, false);
+    let (time, mut cluster_name, mut errors_only) = (form.parsed(time, seconds), None, false);
     if kind != NotificationKind::Heartbeat {
         let hint = "For the titles. By default, they name its first hosts.";
         cluster_name = form.optional(input("cluster-name", "Name of this cluster", hint));
@@ -108,7 +108,7 @@ async fn add(cx: &Context) -> Planned<'_> {
     let ca = cx.fields.optional("ca");
     form.option("ca-file", ca.is_some().then_some("FILE"));
     form.runs(async move {
-        let (name, seconds) = (fields::name(&name)?, Some(labelled("time", seconds(&time))?));
+        let (name, seconds) = (fields::name(&name)?, Some(time?));
         let request =
             CreateNotificationTarget { name, kind, url, mail, secret, ca, cluster_name, errors_only, seconds };
         Ok(format!("target {} added; now send a test", cx.client.add_notification_target(&request).await?.name))
@@ -146,10 +146,10 @@ async fn mute(cx: &Context, is_muted: bool) -> Planned<'_> {
     subject.iter().for_each(|subject| form.argument(subject));
     let time = is_muted.then(|| {
         form.text("No notification is sent about it. The console still shows it.");
-        form.required(input("time", "For", "For example 4h or 3d.").or("1d").option("for"))
+        form.parsed(input("time", "Duration", "For example 4h or 3d.").or("1d").option("for"), seconds)
     });
     form.runs(async move {
-        let seconds = labelled("time", time.as_deref().map_or(Ok(0), seconds))?;
+        let seconds = time.unwrap_or(Ok(0))?;
         cx.client.mute_problem(&MuteProblem { code: code.to_owned(), subject, seconds }).await?;
         Ok(format!("{problem} {verb}d"))
     })

@@ -33,7 +33,7 @@ async fn create(cx: &Context) -> Planned<'_> {
     let domains = [("", "Default"), ("node", "Node"), ("host", "Host"), ("rack", "Rack"), ("zone", "Zone")];
     let domain = Some(form.select("domain", "Failure domain", "", &domains)).filter(|domain| !domain.is_empty());
     form.option("failure-domain", &domain);
-    let failure_domain = labelled("failure domain", domain.map(|text| text.parse()).transpose())?;
+    let failure_domain = labelled("Failure domain", domain.map(|text| text.parse()).transpose())?;
     let classes: Vec<String> = cx.status.classes.iter().flatten().map(|class| class.name.clone()).collect();
     let (mut class, mut journal_class) = (None, None);
     if classes.len() > 1 {
@@ -139,7 +139,7 @@ fn ask_terms(cx: &Context, form: &mut Form<'_>, unset: &str) -> Result<PolicyTer
             }
             _ => form.optional(input(name, &label, &hint)),
         };
-        Some(labelled(name, parse_option(option, &text?)).map(|value| (name.to_owned(), value)))
+        Some(labelled(&label, parse_option(option, &text?)).map(|value| (name.to_owned(), value)))
     };
     let given = form.columns(|form| Vec::from_iter(Scope::Policy.options().filter_map(|option| ask(form, option))));
     form.note("Volumes stay encrypted if you turn encryption off.");

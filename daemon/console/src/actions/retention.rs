@@ -31,9 +31,8 @@ pub(super) fn ask(
         })
     });
     let Some(every) = every else { return Ok(ChangeSchedule { every_seconds: Some(0), ..ChangeSchedule::default() }) };
-    let [keep, daily, weekly, monthly, yearly] =
-        counts.map(|count| labelled("number to keep", count.parse()).map(Some));
-    let every_seconds = Some(labelled("interval", xsan_api::values::seconds(every))?);
+    let [keep, daily, weekly, monthly, yearly] = std::array::from_fn(|at| labelled(FIELDS[at].1, counts[at].parse()).map(Some));
+    let every_seconds = Some(labelled("Interval", xsan_api::values::seconds(every))?);
     Ok(ChangeSchedule {
         every_seconds,
         keep: keep?,

@@ -1,18 +1,10 @@
 //! Actions on several volumes.
 
-use super::form::Form;
-use super::plan::{Outcome, Planned, actions};
 use crate::context::Context;
 use crate::fields::invalid;
+use xsan_api::ApiError;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, names};
-use xsan_api::{ApiError, DeleteVolume};
-
-actions! {
-    Volumes {
-        DELETE = "delete-volumes", "Delete", delete_volume => delete();
-    }
-}
 
 /// The volumes that a request names.
 pub(super) struct Selection<'a>(pub Vec<&'a str>);
@@ -30,23 +22,33 @@ impl<'a> Selection<'a> {
         Ok(Self(volumes))
     }
 
+    /// The same for an action that a replica refuses.
+    pub fn without_replicas(cx: &'a Context) -> Result<Self, ClientError> {
+        cx.fields.all("volume").try_for_each(|name| super::volumes::changeable(cx, name).map(drop))?;
+        Self::of(cx)
+    }
+
     /// Sends a request for each volume. It stops at an error, which says what has been done.
     pub async fn each<T, F: IntoFuture<Output = Result<T, ClientError>>>(
         &self,
         request: impl Fn(String) -> F,
-    ) -> Result<(), ClientError> {
+    ) -> Result<Vec<T>, ClientError> {
+        let mut responses = Vec::new();
         for (count, name) in self.0.iter().enumerate() {
-            if let Err(error) = request((*name).to_owned()).await {
-                let mut error = ApiError::from(error);
-                if self.0.len() > 1 {
-                    let before = if count == 0 { "no volume".to_owned() } else { names(&self.0[..count]) };
-                    error.message =
-                        format!("stopped at volume {name}, after it succeeded for {before}: {}", error.message);
+            let mut error = match request((*name).to_owned()).await {
+                Ok(response) => {
+                    responses.push(response);
+                    continue;
                 }
-                return Err(error.into());
+                Err(error) => ApiError::from(error),
+            };
+            if self.0.len() > 1 {
+                let before = if count == 0 { "no volume".to_owned() } else { names(&self.0[..count]) };
+                error.message = format!("stopped at volume {name}, after it succeeded for {before}: {}", error.message);
             }
+            return Err(error.into());
         }
-        Ok(())
+        Ok(responses)
     }
 }
 
@@ -54,24 +56,4 @@ impl std::fmt::Display for Selection<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if let [only] = self.0[..] { write!(f, "volume {only}") } else { f.write_str(&counted(self.0.len(), "volume")) }
     }
-}
-
-async fn delete(cx: &Context) -> Planned<'_> {
-    let volumes = Selection::of(cx)?;
-    if let Some(name) = volumes.0.iter().find(|name| cx.status.volume(name).is_ok_and(super::volumes::is_in_use)) {
-        return Err(invalid(format!("volume {name} is in use"), "stop its guest, or delete it on its own page"));
-    }
-    let mut form = Form::new(cx, format!("Delete {volumes}"), "volume delete").of_each(&volumes.0);
-    form.flag("with-snapshots", true);
-    let text = format!(
-        "These volumes move to the trash with their snapshots: {}. They are deleted permanently after one day, or earlier if their \
-         pool runs low on free space.",
-        volumes.0.join(", ")
-    );
-    form.loses(&volumes.to_string(), text);
-    form.runs(async move {
-        let request = &DeleteVolume { with_snapshots: true, ..DeleteVolume::default() };
-        volumes.each(|name| cx.client.delete_volume(&name, request)).await?;
-        Ok(Outcome::at("/volumes", format!("{volumes} deleted")))
-    })
 }

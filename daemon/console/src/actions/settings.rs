@@ -3,7 +3,7 @@
 use super::form::{Form, input, option_texts};
 use super::plan::{Outcome, Planned, actions};
 use crate::context::Context;
-use crate::fields::{self, invalid, labelled};
+use crate::fields::{self, invalid};
 use maud::html;
 use xsan_api::values::count;
 use xsan_api::{FinalizeUpgrade, OptionInfo, RotateKey, SetOptions, SetReservable};
@@ -57,9 +57,9 @@ async fn options<'a>(cx: &'a Context, scope: &'static str, field: &str) -> Plann
 async fn reservable(cx: &Context) -> Planned<'_> {
     let mut form = Form::new(cx, "Set the reservable IOPS", "policy reservable");
     let hint = "What the cluster sustains for all volumes together, for example 50k.";
-    let text = form.required(input("iops", "IOPS", hint).argument());
+    let iops = form.parsed(input("iops", "IOPS", hint).argument(), count);
     form.runs(async move {
-        let iops = labelled("IOPS", count(&text))?;
+        let iops = iops?;
         cx.client.set_reservable(&SetReservable { iops }).await?;
         Ok(format!("policies can reserve {iops} IOPS"))
     })

@@ -5,7 +5,7 @@ use super::plan::{Outcome, Planned, actions};
 use super::selection::Selection;
 use super::volumes::{self, page_of};
 use crate::context::Context;
-use crate::fields::{self, invalid, labelled};
+use crate::fields::{self, invalid};
 use crate::view::words;
 use xsan_api::client::ClientError;
 use xsan_api::{ApiError, CloneSnapshot, CreateSnapshot, SnapshotInfo, values};
@@ -22,7 +22,7 @@ actions! {
 }
 
 async fn create(cx: &Context) -> Planned<'_> {
-    let selection = Selection::of(cx)?;
+    let selection = Selection::without_replicas(cx)?;
     let (first, others) = (selection.0[0], &selection.0[1..]);
     let mut form = Form::new(cx, format!("Take a snapshot of {first}"), "snapshot create").of(first);
     if !others.is_empty() {
@@ -63,11 +63,11 @@ async fn make_clone(cx: &Context) -> Planned<'_> {
     };
     form.argument(&format!("{volume}@{source}"));
     let name = form.required(NAME.labelled("Name of the clone"));
-    let size = form.optional(input("size", "Size", "If it is to be larger than the snapshot."));
+    let size = form.parsed_if_set(input("size", "Size", "If it is to be larger than the snapshot."), values::size);
     let (pool, policy) = volumes::placement(cx, &mut form, "That of its parent");
     form.note("The clone is writable at once, and shares unchanged data with the snapshot.");
     form.runs(async move {
-        let size = labelled("size", size.as_deref().map(values::size).transpose())?;
+        let size = size?;
         let request = CloneSnapshot { name: fields::name(&name)?, size, pool, policy, ..CloneSnapshot::default() };
         cx.client.clone_snapshot(volume, &source, &request).await?;
         Ok(Outcome::at(page_of(&name), format!("volume {name} cloned from {volume}@{source}")))
@@ -76,7 +76,7 @@ async fn make_clone(cx: &Context) -> Planned<'_> {
 
 async fn roll_back(cx: &Context) -> Planned<'_> {
     let SnapshotInfo { volume, name, created_millis, size, .. } = selected(cx).await?;
-    volumes::refuse_in_use(cx.status.volume(&volume)?)?;
+    volumes::refuse_in_use(volumes::changeable(cx, &volume)?)?;
     let mut form = Form::new(cx, format!("Roll {volume} back to {name}"), "snapshot rollback");
     form.argument(&format!("{volume}@{name}"));
     form.text("Shut down the guest first.");

@@ -2,10 +2,10 @@
 
 use super::form::{Form, NAME, input};
 use super::plan::{Outcome, Planned, actions};
-use super::volumes::{is_in_use, page_of, refuse_in_use};
+use super::volumes::{changeable, is_in_use, page_of, refuse_in_use};
 use super::{grants, retention};
 use crate::context::Context;
-use crate::fields::{self, invalid, labelled};
+use crate::fields::{self, invalid};
 use crate::view::words;
 use maud::html;
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ actions! {
 }
 
 async fn rename(cx: &Context) -> Planned<'_> {
-    let volume @ VolumeInfo { name, .. } = cx.selected_volume()?;
+    let volume @ VolumeInfo { name, .. } = changeable(cx, cx.fields.text("volume"))?;
     refuse_in_use(volume)?;
     let mut form = Form::new(cx, format!("Rename volume {name}"), "volume rename").of(name);
     let new = form.required(NAME.labelled("New name"));
@@ -82,7 +82,7 @@ async fn move_to_pool(cx: &Context) -> Planned<'_> {
     let allow_less_redundancy = form.less_redundancy();
     form.note(&format!("Its {} of data move while the guest keeps running.", words::bytes(volume.live_bytes)));
     if cx.status.pool(&pool).is_ok_and(|pool| pool.encrypt) && !volume.encryption.is_on() {
-        form.text("That pool encrypts the volume, which cannot be undone.");
+        form.loses(name, "Access without the cluster key. That pool encrypts the volume, which cannot be undone.");
     }
     let done = format!("volume {name} is moving to pool {pool}");
     form.sends(cx.client.set_pool(name, &SetPool { pool, allow_less_redundancy }), done)
@@ -140,17 +140,18 @@ async fn lock(cx: &Context) -> Planned<'_> {
     let (volume, snapshot) = (fields::name(cx.fields.text("volume"))?, fields::name(cx.fields.text("snapshot"))?);
     let which = format!("{volume}@{snapshot}");
     let mut form = Form::new(cx, format!("Lock snapshot {which}"), "snapshot lock").of(&which);
-    let hint = "For example 30d. Nobody can shorten a lock, or delete the snapshot before it ends.";
-    let time = form.required(input("time", "Duration", hint).option("for"));
+    let time = form.parsed(input("time", "Duration", "For example 30d.").option("for"), seconds);
+    let end = time.as_ref().map_or_else(|_| "the lock ends".to_owned(), |time| words::date(cx.now_millis + u64::from(*time) * 1000));
+    form.loses(&snapshot, format!("Until {end}, nobody can delete the snapshot, free its space or shorten the lock."));
     form.runs(async move {
-        let request = LockSnapshot { seconds: labelled("duration", seconds(&time))?.into() };
+        let request = LockSnapshot { seconds: time?.into() };
         cx.client.lock_snapshot(&volume, &snapshot, &request).await?;
         Ok(format!("snapshot {which} locked"))
     })
 }
 
 async fn schedule(cx: &Context) -> Planned<'_> {
-    let VolumeInfo { name, schedule: old, schedule_time_zone, .. } = cx.selected_volume()?;
+    let VolumeInfo { name, schedule: old, schedule_time_zone, .. } = changeable(cx, cx.fields.text("volume"))?;
     let mut form = Form::new(cx, format!("Schedule snapshots of {name}"), "snapshot schedule").of(name);
     let was_every = old.map_or("1h".to_owned(), |old| exact_duration(old.every_seconds.into()));
     let hint = "Leave it empty to remove the schedule. Existing snapshots stay.";

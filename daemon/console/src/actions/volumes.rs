@@ -41,6 +41,16 @@ pub(super) fn refuse_in_use(volume: &VolumeInfo) -> Result<(), ClientError> {
     Ok(volume.refuse_disconnected()?)
 }
 
+/// A volume, unless only replication may change it.
+pub(super) fn changeable<'a>(cx: &'a Context, name: &str) -> Result<&'a VolumeInfo, ClientError> {
+    match cx.status.volume(name)? {
+        VolumeInfo { is_replica: true, .. } => {
+            Err(invalid(format!("volume {name} is a replica"), "do this at the primary site, or promote its group on the page Sites"))
+        }
+        volume => Ok(volume),
+    }
+}
+
 /// Asks for the pool and the policy of a new volume.
 pub(super) fn placement(cx: &Context, form: &mut Form<'_>, default_pool: &str) -> (Option<String>, Option<String>) {
     let pool = form.any_name("pool", "Pool", None, default_pool, &cx.pool_names());
@@ -50,11 +60,11 @@ pub(super) fn placement(cx: &Context, form: &mut Form<'_>, default_pool: &str) -
 async fn create(cx: &Context) -> Planned<'_> {
     let mut form = Form::new(cx, "Create a volume", "volume create");
     let name = form.required(NAME);
-    let size = form.required(input("size", "Size", "For example 100GiB. Only written data takes space."));
+    let size = form.parsed(input("size", "Size", "For example 100GiB. Only written data takes space."), values::size);
     let (pool, policy) = placement(cx, &mut form, "(The default pool)");
     let encrypt = form.checkbox("encrypt", "Encrypt it even if its pool and policy do not. This cannot be turned off.");
     form.runs(async move {
-        let (name, size) = (fields::name(&name)?, labelled("size", values::size(&size))?);
+        let (name, size) = (fields::name(&name)?, size?);
         let request = CreateVolume { name: name.clone(), size, pool, policy, encrypt, ..CreateVolume::default() };
         cx.client.create_volume(&request).await?;
         Ok(Outcome::at(page_of(&name), format!("volume {name} created")))
@@ -62,7 +72,7 @@ async fn create(cx: &Context) -> Planned<'_> {
 }
 
 async fn resize(cx: &Context) -> Planned<'_> {
-    let &VolumeInfo { ref name, size: current, .. } = cx.selected_volume()?;
+    let &VolumeInfo { ref name, size: current, .. } = changeable(cx, cx.fields.text("volume"))?;
     let mut form = Form::new(cx, format!("Resize volume {name}"), "volume resize").of(name);
     let hint = format!("The current size is {}. You can also enter a change, such as +10GiB.", format_bytes(current));
     let size = values::new_size(&form.required(input("size", "New size", &hint))).and_then(|it| it.applied_to(current));
@@ -76,7 +86,7 @@ async fn resize(cx: &Context) -> Planned<'_> {
     let shrink = form.loss.is_some();
     form.flag("shrink", shrink);
     form.runs(async move {
-        let size = labelled("size", size)?;
+        let size = labelled("New size", size)?;
         cx.client.change_volume(name, &ChangeVolume { size: Some(size), shrink, name: None }).await?;
         Ok(format!("volume {name} resized to {}", format_bytes(size)))
     })
@@ -97,30 +107,45 @@ async fn set_policy(cx: &Context) -> Planned<'_> {
 }
 
 async fn delete(cx: &Context) -> Planned<'_> {
-    let volume = cx.selected_volume()?;
-    let (name, size, live) = (&volume.name, format_bytes(volume.size), words::bytes(volume.live_bytes));
-    let mut form = Form::new(cx, format!("Delete volume {name}"), "volume delete").of(name);
-    let with_snapshots = volume.snapshots > 0;
+    let selection = Selection::without_replicas(cx)?;
+    let volumes = Vec::from_iter(selection.0.iter().filter_map(|name| cx.status.volume(name).ok()));
+    let mut form = Form::new(cx, format!("Delete {selection}"), "volume delete").of_each(&selection.0);
+    let snapshots: usize = volumes.iter().map(|volume| volume.snapshots).sum();
+    let with_snapshots = snapshots > 0;
     form.flag("with-snapshots", with_snapshots);
-    let force = (is_in_use(volume) || !volume.mapped_devices.is_empty())
-        && form.checkbox("force", "The volume is in use. Disconnect its clients; their guests lose this disk.");
-    let snapshots =
-        if with_snapshots { format!(" with {}", counted(volume.snapshots, "snapshot")) } else { String::new() };
+    let mut used = volumes.iter().filter(|it| is_in_use(it) || !it.mapped_devices.is_empty());
+    let force = match used.next() {
+        Some(VolumeInfo { name, .. }) if volumes.len() > 1 => {
+            return Err(invalid(format!("volume {name} is in use"), "stop its guest, or delete it on its own page"));
+        }
+        Some(_) => form.checkbox("force", "The volume is in use. Disconnect its clients; their guests lose this disk."),
+        None => false,
+    };
+    for (name, group) in selection.0.iter().filter_map(|name| Some((name, cx.group_of(name)?))) {
+        let text = format!(
+            "Volume {name} is replicated to site {} in group {}. New recovery points will lack it; older ones keep it until they expire.",
+            group.peer, group.name
+        );
+        form.callout(Tone::Warning, &text);
+    }
+    let described = volumes.iter().map(|it| format!("{} (size {}, live data {})", it.name, format_bytes(it.size), words::bytes(it.live_bytes)));
     let text = format!(
-        "Volume {name} (size {size}, live data {live}) moves to the trash{snapshots}. It is deleted permanently after one day, or \
-         earlier if its pool runs low on free space."
+        "This moves {} to the trash{}. A volume there is deleted permanently after one day, or earlier if its pool runs low on free space.",
+        Vec::from_iter(described).join(", "),
+        if with_snapshots { format!(", with {}", counted(snapshots, "snapshot")) } else { String::new() }
     );
-    form.loses(name, text);
+    form.loses(&if let [only] = selection.0[..] { only.to_owned() } else { selection.to_string() }, text);
     form.runs(async move {
-        let deleted = cx.client.delete_volume(name, &DeleteVolume { force, with_snapshots, now: false }).await?;
-        let mut message = match deleted.kept_seconds {
-            Some(_) if deleted.is_short_of_room => format!(
-                "volume {name} moved to the trash; its pool is low on free space, so it may be purged within seconds"
-            ),
-            Some(seconds) => format!("volume {name} moved to the trash, where it is kept for {}", in_words(seconds)),
-            None => format!("volume {name} deleted permanently"),
+        let request = &DeleteVolume { force, with_snapshots, now: false };
+        let deleted = selection.each(|name| cx.client.delete_volume(&name, request)).await?;
+        let mut message = match deleted.iter().filter_map(|it| it.kept_seconds).min() {
+            Some(_) if deleted.iter().any(|it| it.is_short_of_room) => {
+                format!("{selection} moved to the trash, which may be purged within seconds, because a pool is low on free space")
+            }
+            Some(seconds) => format!("{selection} moved to the trash for {}", in_words(seconds)),
+            None => format!("{selection} deleted permanently"),
         };
-        if !deleted.clients.is_empty() {
+        if deleted.iter().any(|it| !it.clients.is_empty()) {
             message += ". Its clients wait for a restore, and are fenced from any other volume of that name";
         }
         Ok(Outcome::at("/volumes", message))

@@ -8,7 +8,7 @@ use crate::view::words;
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
 use xsan_api::{
-    ApiTokenInfo, ApiTokenState, ClientInfo, DefaultAccess, Grant, Grantee, PageQuery, Role, TenantInfo, VolumeAccess,
+    ApiTokenInfo, ApiTokenState, ClientInfo, DefaultAccess, Grant, Grantee, PageQuery, Role, TenantInfo, VolumeAccess, VolumeInfo,
 };
 
 pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
@@ -122,7 +122,8 @@ fn tenants(cx: &Context, all: &[TenantInfo]) -> Markup {
 }
 
 /// The grants of a volume.
-pub(super) fn of_volume(cx: &Context, name: &str, access: &Result<VolumeAccess, ClientError>) -> Markup {
+pub(super) fn of_volume(cx: &Context, volume: &VolumeInfo, access: &Result<VolumeAccess, ClientError>) -> Markup {
+    let name = volume.name.as_str();
     let body = loaded(access, |access| {
         let rows = html! {
             @for grant in &access.grants {
@@ -143,6 +144,7 @@ pub(super) fn of_volume(cx: &Context, name: &str, access: &Result<VolumeAccess, 
             "Ask an admin for a grant. Default grants of the pool would cover new volumes."
         };
         match (access.restricted, access.grants.is_empty()) {
+            (false, _) if volume.is_replica => html! { p.pad { "It has no grants yet." } },
             (false, _) => {
                 html! { p.pad { "It is open to unconfined programs on the hosts until its first grant. The network always needs a grant." } }
             }
@@ -152,5 +154,8 @@ pub(super) fn of_volume(cx: &Context, name: &str, access: &Result<VolumeAccess, 
             (true, false) => table("Grants", &with_actions(&["Granted to", "Access"]), rows),
         }
     });
-    card("access", "Access", grants::ADD.button(cx, &[("volume", name)]), body)
+    card("access", "Access", grants::ADD.button(cx, &[("volume", name)]), html! {
+        (body)
+        @if volume.is_replica { p.foot.muted.small { "A replica refuses all guests. Add the grants that they will need after a failover now." } }
+    })
 }

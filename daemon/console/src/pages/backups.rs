@@ -1,4 +1,4 @@
-//! Repositories, their backups, backup schedules, and replication.
+//! Repositories, their backups, and backup schedules.
 
 use crate::actions::backups as actions;
 use crate::context::Context;
@@ -21,30 +21,11 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
     let all = cx.client.list_repositories().await?;
     let obstacle = all.is_empty().then_some("Needs a repository");
     let body = html! {
-        (super::problems::section(cx, cx.status.problems.iter().filter(|it| it.code.as_str().starts_with("BACKUP_") || it.code.as_str().starts_with("REPLICATION_")).collect()))
+        (super::problems::section(cx, cx.status.problems.iter().filter(|it| it.code.as_str().starts_with("BACKUP_")).collect()))
         (card("repositories", "Repositories", html! {}, repositories(cx, &all)))
         (card("schedules", "Schedules", actions::CREATE_SCHEDULE.unless(cx, obstacle, &[]), schedules(cx, &all)))
-        (card("replication", "Replication", html! {}, replication(cx)))
     };
     Ok(Page { title: "Backups".to_owned(), tools: actions::ADD_REPOSITORY.primary(cx, &[]), body })
-}
-
-fn replication(cx: &Context) -> Markup {
-    if cx.status.replication.is_empty() {
-        return empty("No second site", "To replicate volumes to another cluster, see xsan replication --help.");
-    }
-    let rows = html! {
-        @for one in &cx.status.replication { tr data-key=(one.name) {
-            th scope="row" { (one.name) }
-            td.nowrap { (one.role_in_text()) }
-            td.nowrap { (one.peer_in_text()) }
-            td { (names(&one.volumes)) }
-            td.nowrap { (one.age_in_text()) }
-            td.nowrap { (one.held_bytes.map_or_else(|| "-".to_owned(), xsan_types::format_bytes)) }
-            td { @if one.error.is_some() { (badge((Tone::Warning, "Stopped"))) " " } (one.state_in_text()) }
-        } }
-    };
-    table("Replication", &["Group", "Role", "Peer", "Volumes", "Age", "Held", "State"].map(|it| (it, "")), rows)
 }
 
 fn repositories(cx: &Context, all: &[RepositoryInfo]) -> Markup {
@@ -73,18 +54,20 @@ fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
         @for one in &cx.status.backup_schedules { tr data-key=(one.name) {
             @let subject = &[("id", one.name.as_str())];
             th scope="row" { (one.name) }
-            td { @if one.all_guests { (guests(one)) } @else if one.guest.is_some() || one.volume_label.is_some() { (one.selection()) } @else { (names(&one.volumes)) } }
-            td { @match repositories.iter().find(|it| it.place.as_ref() == Some(&one.place)) {
-                Some(repository) => a href=(route!("/backups/{}", repository.name)) { (repository.name) },
-                None => {
-                    p.code { (one.place) }
-                    (actions::ADD_REPOSITORY.in_row(cx, "Add it, to restore", &[("key-file", one.key_file.as_deref().unwrap_or_default()), ("place", &one.place)]))
-                },
-            } }
-            td {
-                "every " (exact_duration(one.every_seconds.into()))
-                @if let Some(at) = one.at_seconds { ", from " (words::time_of_day(at)) " " (one.time_zone.as_deref().unwrap_or("UTC")) }
-                @if let Some(next) = one.next_millis { p.muted.small { "next " (words::relative(next, cx.now_millis)) } }
+            td.name {
+                div { @if one.all_guests { (guests(one)) } @else if one.guest.is_some() || one.volume_label.is_some() { (one.selection()) } @else { (names(&one.volumes)) } }
+                div { "to " @match repositories.iter().find(|it| it.place.as_ref() == Some(&one.place)) {
+                    Some(repository) => a href=(route!("/backups/{}", repository.name)) { (repository.name) },
+                    None => {
+                        code { (one.place) } " "
+                        (actions::ADD_REPOSITORY.in_row(cx, "Add it, to restore", &[("key-file", one.key_file.as_deref().unwrap_or_default()), ("place", &one.place)]))
+                    },
+                } }
+                p.muted.small {
+                    "every " (exact_duration(one.every_seconds.into()))
+                    @if let Some(at) = one.at_seconds { ", from " (words::time_of_day(at)) " " (one.time_zone.as_deref().unwrap_or("UTC")) }
+                    @if let Some(next) = one.next_millis { "; next " (words::relative(next, cx.now_millis)) }
+                }
             }
             td {
                 @match &one.last_success { Some(run) => (words::relative(run.started_millis, cx.now_millis)), None => "never" }
@@ -101,7 +84,7 @@ fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
     };
     table(
         "Schedules",
-        &with_actions(&["Name", "Volumes", "Repository", "Interval", "Last success", "Last verification"]),
+        &with_actions(&["Name", "Backs up", "Last success", "Last verification"]),
         rows,
     )
 }

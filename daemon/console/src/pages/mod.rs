@@ -3,6 +3,7 @@
 mod access;
 mod backups;
 mod capacity;
+mod group;
 mod guests;
 mod history;
 mod hosts;
@@ -13,6 +14,7 @@ mod placement;
 mod pools;
 mod problems;
 mod settings;
+mod sites;
 mod timeline;
 mod volume;
 mod volumes;
@@ -39,6 +41,8 @@ pub(crate) async fn serve(cx: &Context, path: &str) -> Result<Page, ClientError>
         ["pools", name] => pools::one(cx, name).await,
         ["backups"] => backups::page(cx).await,
         ["backups", name] => backups::repository(cx, name).await,
+        ["sites"] => Ok(sites::page(cx).await),
+        ["sites", name] => group::page(cx, name).await,
         ["jobs"] => Ok(jobs::page(cx).await),
         ["access"] => access::page(cx).await,
         ["settings"] => Ok(settings::page(cx).await),

@@ -36,14 +36,17 @@ pub(super) async fn locations(cx: &Context, volume: &VolumeInfo) -> Markup {
     }
 }
 
-/// The addresses that the volume's grants admit. `access` is `None` if the user may not see them.
+/// The addresses that the volume's grants admit. `access` is `None` if those are unknown, and no address is shown then.
 pub(super) async fn connection(cx: &Context, volume: &VolumeInfo, access: Option<&VolumeAccess>) -> Markup {
+    if volume.is_replica {
+        return empty("Closed to guests", "A replica can be opened after the promotion of its group.");
+    }
     let has =
         |is_kind: fn(&Grantee) -> bool| access.is_some_and(|it| it.grants.iter().any(|grant| is_kind(&grant.grantee)));
-    let is_open = access.is_none_or(|access| !access.restricted);
+    let is_open = access.is_some_and(|access| !access.restricted);
     let (uses_tls, is_plain) = (
         has(|it| matches!(it, Grantee::Client { .. })),
-        access.is_none() || has(|it| matches!(it, Grantee::Network { .. })),
+        has(|it| matches!(it, Grantee::Network { .. })),
     );
     let render = |endpoints: &Vec<Endpoint>| {
         let uris = endpoints.iter().map(|Endpoint { host, port, export, .. }| {
@@ -79,6 +82,7 @@ pub(super) async fn connection(cx: &Context, volume: &VolumeInfo, access: Option
                     @if let xsan_api::client::ClientError::Refused(error) = error { @if let Some(next) = &error.next_step { " " (words::sentence(next)) } }
                 },
             }
+            @if access.is_none() { p.muted { "Its NBD addresses depend on its grants. Reading those needs an operator and a quorum." } }
             @if is_open || has(|it| *it == Grantee::Local) { p { "NBD URI on that host: " code { (volume.uri) } } }
         }
     }

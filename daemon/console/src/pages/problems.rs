@@ -7,7 +7,7 @@ use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::incidents::{Incident, incidents};
 use xsan_api::text::{counted, names};
-use xsan_api::{ClusterStatus, HealthCode, ObjectKind, Problem};
+use xsan_api::{ClusterStatus, HealthCode, MuteInfo, ObjectKind, Problem};
 
 /// Problems beyond this number are only counted.
 const LISTED_MAX: usize = 20;
@@ -45,7 +45,6 @@ fn incident(cx: &Context, incident: &Incident<'_>) -> Markup {
     let (head, is_serious) = (incident.head(), states::severity(incident.worst().severity).0 >= Tone::Warning);
     let rest: Vec<&Problem> = incident.problems().skip(1).collect();
     let has_remedies = head.first_step() != head.advice;
-    let mute = [("subject", head.subject.as_str()), ("id", head.code.as_str())];
     html! {
         li.problem data-key=(incident.key) {
             (badge(states::severity(incident.worst().severity)))
@@ -58,7 +57,7 @@ fn incident(cx: &Context, incident: &Incident<'_>) -> Markup {
                 p { strong { "Next step: " } (words::prose(head.first_step())) "." }
                 div.links {
                     (remedy(cx, head).unwrap_or_default())
-                    @if is_serious { (notifications::MUTE.in_row(cx, "Mute", &mute)) }
+                    @if is_serious || muted(cx, head).is_some() { (mute(cx, head)) }
                     (links(cx, head))
                 }
                 @if !rest.is_empty() { details data-key="related" {
@@ -81,10 +80,25 @@ fn details(cx: &Context, problems: Vec<&Problem>) -> Markup {
             div.related data-key={ (problem.code) (problem.subject) } {
                 p { (words::sentence(&problem.message)) " " span.code.muted { (problem.code) } }
                 p.muted { (words::sentence(&problem.advice)) }
-                div.links { (remedy(cx, problem).unwrap_or_default()) (links(cx, problem)) }
+                div.links { (remedy(cx, problem).unwrap_or_default()) @if muted(cx, problem).is_some() { (mute(cx, problem)) } (links(cx, problem)) }
             }
         }
         @if problems.len() > LISTED_MAX { p.muted { (problems.len() - LISTED_MAX) " more; see " code { "xsan health" } } }
+    }
+}
+
+fn muted<'a>(cx: &'a Context, problem: &Problem) -> Option<&'a MuteInfo> {
+    cx.mutes.iter().find(|mute| mute.covers(problem))
+}
+
+fn mute(cx: &Context, problem: &Problem) -> Markup {
+    let code = ("id", problem.code.as_str());
+    match muted(cx, problem) {
+        Some(MuteInfo { subject, until_millis, .. }) => html! {
+            (badge((Tone::Neutral, format!("Muted until {}", words::date(*until_millis)))))
+            (notifications::UNMUTE.in_row(cx, "Unmute", &[("subject", subject.as_deref().unwrap_or_default()), code]))
+        },
+        None => notifications::MUTE.in_row(cx, "Mute", &[("subject", &problem.subject), code]),
     }
 }
 
@@ -166,6 +180,10 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
         HealthCode::OVERBOOKED => settings::RESERVABLE.in_row(cx, "Set reservable IOPS", &[]),
         HealthCode::UPGRADE_HELD => settings::FINALIZE.in_row(cx, "Finalize the upgrade", &[]),
         HealthCode::KEY_MISSING => html! { a.button.small href="/settings#keys" { "Check the keys" } },
+        _ if super::sites::concerns(problem) => match cx.status.replication.iter().any(|group| group.name == problem.subject) {
+            true => html! { a.button.small href=(route!("/sites/{}", problem.subject)) { "Show the group" } },
+            false => html! { a.button.small href="/sites#groups" { "Show the groups" } },
+        },
         _ => return None,
     })
 }

@@ -26,10 +26,9 @@ pub(super) async fn page(cx: &Context) -> Page {
         Role::Admin => loaded(&cx.client.list_notification_targets().await, |all| targets(cx, all)),
         _ => html! { p.pad.muted { "Only admins can see the targets." } },
     };
-    let mutes = loaded(&cx.client.list_mutes().await, |all| mutes(cx, all));
     let body = html! {
         (card("general", "Cluster", html! {}, general))
-        (card("notifications", "Notifications", notifications::ADD.button(cx, &[]), html! { (targets) (mutes) }))
+        (card("notifications", "Notifications", notifications::ADD.button(cx, &[]), html! { (targets) (mutes(cx)) }))
         (card("keys", "Encryption key", html! {}, keys))
         (card("upgrade", "Releases and upgrade", html! {}, upgrade))
     };
@@ -56,16 +55,16 @@ fn targets(cx: &Context, targets: &[NotificationTargetInfo]) -> Markup {
     table("Targets", &with_actions(&["Name", "Destination", "Last incident message"]), rows)
 }
 
-fn mutes(cx: &Context, mutes: &[MuteInfo]) -> Markup {
+fn mutes(cx: &Context) -> Markup {
     let rows = html! {
-        @for MuteInfo { code, subject, until_millis } in mutes { tr {
+        @for MuteInfo { code, subject, until_millis } in &cx.mutes { tr {
             @let subject = subject.as_deref().unwrap_or_default();
             th.code scope="row" { (code) " " (subject) }
             td { (words::relative(*until_millis, cx.now_millis)) }
             td.actions { (notifications::UNMUTE.in_row(cx, "Unmute", &[("subject", subject), ("id", code)])) }
         } }
     };
-    html! { @if !mutes.is_empty() { (table("Muted problems", &with_actions(&["Muted problem", "Ends"]), rows)) } }
+    html! { @if !cx.mutes.is_empty() { (table("Muted problems", &with_actions(&["Muted problem", "Ends"]), rows)) } }
 }
 
 fn keys(cx: &Context, status: &KeyStatus) -> Markup {

@@ -63,15 +63,22 @@ pub(super) async fn all_backups(cx: &Context, volume: &VolumeInfo) -> Backups {
     all
 }
 
+/// The names of the snapshots that belong to replication.
+pub(super) async fn recovery_points(cx: &Context, volume: &VolumeInfo) -> Vec<String> {
+    let Some(group) = cx.group_of(&volume.name).filter(|_| cx.has_quorum) else { return Vec::new() };
+    cx.client.show_group(&group.name).await.map_or_default(|group| group.points.into_iter().map(|point| point.name).collect())
+}
+
 /// A point on the timeline.
 enum Point<'a> {
-    Snapshot(&'a SnapshotInfo),
+    /// With whether it belongs to replication.
+    Snapshot(&'a SnapshotInfo, bool),
     Backup(&'a VolumeBackup, Option<&'a str>),
 }
 
-pub(super) fn timeline(cx: &Context, volume: &VolumeInfo, snapshots: &[SnapshotInfo], backups: &Backups) -> Markup {
+pub(super) fn timeline(cx: &Context, volume: &VolumeInfo, snapshots: &[SnapshotInfo], backups: &Backups, replicated: &[String]) -> Markup {
     let mut points: Vec<(u64, Point<'_>)> =
-        snapshots.iter().rev().map(|one| (one.created_millis, Point::Snapshot(one))).collect();
+        snapshots.iter().rev().map(|one| (one.created_millis, Point::Snapshot(one, replicated.contains(&one.name)))).collect();
     points.extend(backups.found.iter().map(|(one, from)| (one.made_at_millis, Point::Backup(one, from.as_deref()))));
     points.sort_by_key(|(at, _)| Reverse(*at));
     let (page, pager) = paged(&points, cx.fields.text("page"), &route!("/volumes/{}", volume.name), &[]);
@@ -82,7 +89,7 @@ pub(super) fn timeline(cx: &Context, volume: &VolumeInfo, snapshots: &[SnapshotI
             (empty("No snapshots or backups", "A snapshot lets you roll the volume back or clone it."))
         } @else {
             (axis(&points, cx.now_millis))
-            (table("Snapshots and backups", &columns, html! { @for (at, point) in page { (row(cx, *at, point)) } }))
+            (table("Snapshots and backups", &columns, html! { @for (at, point) in page { (row(cx, volume, *at, point)) } }))
             (pager)
         }
         @if let Some(schedule) = volume.schedule {
@@ -124,16 +131,17 @@ fn axis(points: &[(u64, Point<'_>)], now_millis: u64) -> Markup {
     }
 }
 
-fn row(cx: &Context, at: u64, point: &Point<'_>) -> Markup {
+fn row(cx: &Context, volume: &VolumeInfo, at: u64, point: &Point<'_>) -> Markup {
     let created = html! { td.nowrap { (words::relative(at, cx.now_millis)) } };
     match point {
-        Point::Snapshot(snapshot) => {
+        Point::Snapshot(snapshot, is_replicated) => {
+            let is_replica = volume.is_replica;
             let (volume, name) = (("volume", snapshot.volume.as_str()), snapshot.name.as_str());
             let lock = snapshot.locked_until_millis.filter(|until| *until > cx.now_millis);
             html! {
                 tr data-key={ "snapshot " (name) } {
                     th scope="row" { (name) }
-                    td { @if snapshot.is_scheduled { "Scheduled snapshot" } @else if xsan_api::is_backup_snapshot(name) { "Snapshot for backups" } @else { "Snapshot" } }
+                    td { @if *is_replicated { "Recovery point" } @else if snapshot.is_scheduled { "Scheduled snapshot" } @else if xsan_api::is_backup_snapshot(name) { "Snapshot for backups" } @else { "Snapshot" } }
                     (created)
                     td.wide.muted {
                         (snapshot.labels.description) " " @for pair in snapshot.labels.pairs() { code { (pair) } " " }
@@ -142,9 +150,9 @@ fn row(cx: &Context, at: u64, point: &Point<'_>) -> Markup {
                     }
                     td.actions {
                         (snapshots::CLONE.in_row(cx, "Clone", &[volume, ("source", name)]))
-                        (snapshots::ROLL_BACK.in_row(cx, "Roll back", &[volume, ("snapshot", name)]))
+                        @if !is_replica { (snapshots::ROLL_BACK.in_row(cx, "Roll back", &[volume, ("snapshot", name)])) }
                         (volume_settings::LOCK.in_row(cx, "Lock", &[volume, ("snapshot", name)]))
-                        @if lock.is_none() { (snapshots::DELETE.in_row(cx, "Delete", &[volume, ("snapshot", name)])) }
+                        @if lock.is_none() && !is_replicated { (snapshots::DELETE.in_row(cx, "Delete", &[volume, ("snapshot", name)])) }
                     }
                 }
             }

@@ -1,11 +1,11 @@
 //! One volume.
 
-use super::timeline::{all_backups, timeline};
+use super::timeline::{all_backups, recovery_points, timeline};
 use super::{access, history, jobs, placement, problems};
 use crate::actions::{self, settings, snapshots, volume_settings, volumes};
 use crate::context::Context;
 use crate::view::layout::Page;
-use crate::view::widgets::{Tone, badge, bar, card, empty, fact, prompt};
+use crate::view::widgets::{Tone, badge, bar, callout, card, empty, fact, prompt};
 use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
@@ -19,32 +19,36 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
     let may_see_grants = cx.caller.role >= Role::Operator && cx.has_quorum;
     let grants = if may_see_grants { Some(cx.client.list_grants(name).await) } else { None };
     let page = route!("/volumes/{}", name);
-    let (io, summary, backups, jobs, locations, connection) = futures::join!(
+    let (io, summary, backups, points, jobs, locations, connection) = futures::join!(
         history::section(cx, &page, cx.client.volume_history(name)),
         cx.client.show_volume(name).into_future(),
         all_backups(cx, volume),
+        recovery_points(cx, volume),
         jobs::of_volume(cx, name),
         placement::locations(cx, volume),
         placement::connection(cx, volume, grants.as_ref().and_then(|grants| grants.as_ref().ok())),
     );
     let summary = summary?;
     let subject = &[("volume", name)];
+    let is_own = !volume.is_replica;
     let tools = html! {
-        span.grow { (badge(states::volume(volume))) }
-        (volumes::RESIZE.button(cx, subject))
+        span.grow { (badge(states::volume(volume))) @if volume.is_replica { " " (badge(states::REPLICA)) } }
+        @if is_own { (volumes::RESIZE.button(cx, subject)) }
         (volumes::SET_POLICY.button(cx, subject))
         @if volume.snapshots > 0 { (snapshots::CLONE.button(cx, subject)) }
-        (volumes::DELETE.button(cx, subject))
-        @if volume.incomplete.is_some() { (snapshots::CREATE.unless(cx, Some("The volume is incomplete"), subject)) }
-        @else if volume.source.is_some() { (snapshots::CREATE.unless(cx, Some("The volume is still being copied"), subject)) } @else {
-            (actions::backups::BACK_UP.button(cx, subject))
-            (snapshots::CREATE.primary(cx, subject))
+        @if is_own {
+            (volumes::DELETE.button(cx, subject))
+            @if volume.incomplete.is_some() { (snapshots::CREATE.unless(cx, Some("The volume is incomplete"), subject)) }
+            @else if volume.source.is_some() { (snapshots::CREATE.unless(cx, Some("The volume is still being copied"), subject)) }
+            @else { (actions::backups::BACK_UP.button(cx, subject)) (snapshots::CREATE.primary(cx, subject)) }
         }
     };
     let changes = html! {
-        @if volume.incomplete.is_none() { (volume_settings::RENAME.in_row(cx, "Rename", subject)) }
-        (volume_settings::LABEL.in_row(cx, "Labels", subject))
-        (settings::OF_VOLUME.in_row(cx, "Quota and settings", subject))
+        @if is_own {
+            @if volume.incomplete.is_none() { (volume_settings::RENAME.in_row(cx, "Rename", subject)) }
+            (volume_settings::LABEL.in_row(cx, "Labels", subject))
+            (settings::OF_VOLUME.in_row(cx, "Quota and settings", subject))
+        }
         @if cx.pool_names().len() > 1 { (volume_settings::MOVE.in_row(cx, "Move", subject)) }
         @if summary.is_clone && !volume.flattens { (volume_settings::FLATTEN.in_row(cx, "Flatten", subject)) }
         @if !volume.disconnected_clients.is_empty() {
@@ -54,27 +58,41 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
         @if !(volume.fenced_certificates.is_empty() && volume.fenced_addresses.is_empty()) { (volume_settings::UNFENCE.in_row(cx, "Unfence clients", subject)) }
     };
     let protection = html! {
-        (volume_settings::SCHEDULE.in_row(cx, "Schedule snapshots", subject))
-        (actions::backups::CREATE_SCHEDULE.in_row(cx, "Schedule backups", &[("volumes", name)]))
+        @if is_own {
+            (volume_settings::SCHEDULE.in_row(cx, "Schedule snapshots", subject))
+            (actions::backups::CREATE_SCHEDULE.in_row(cx, "Schedule backups", &[("volumes", name)]))
+        }
     };
     let body = html! {
         (problems::section(cx, problems::of(&cx.status, ObjectKind::Volume, name)))
+        @if volume.is_replica { (replica(cx, volume)) }
         (jobs)
         div #upper .split {
             (card("details", "Details", changes, details(cx, volume, &summary, &activity)))
             div.stack {
-                @if let Some(grants) = &grants { (access::of_volume(cx, name, grants)) }
+                @if let Some(grants) = &grants { (access::of_volume(cx, volume, grants)) }
                 (card("latency", "Latency", html! {}, latency(&activity)))
             }
         }
         (io)
-        (card("timeline", "Snapshots and backups", protection, timeline(cx, volume, &activity.snapshots, &backups)))
+        (card("timeline", "Snapshots and backups", protection, timeline(cx, volume, &activity.snapshots, &backups, &points)))
         div #places .split {
             (card("locations", "Where its data lies", html! {}, locations))
             (card("libvirt", "How to connect", volume_settings::SET_ADDRESS.in_row(cx, "Service address", subject), connection))
         }
     };
     Ok(Page { title: name.to_owned(), tools, body })
+}
+
+fn replica(cx: &Context, volume: &VolumeInfo) -> Markup {
+    let body = match cx.group_of(&volume.name) {
+        Some(group) => html! {
+            p { strong { "This volume is a replica: only replication can change it, and guests cannot open it." } }
+            p { "To use its data, test or promote " a href=(route!("/sites/{}", group.name)) { "group " (group.name) } ", or clone a recovery point." }
+        },
+        None => html! { p { "This replica has left its group. It becomes an ordinary volume when its recovery points have expired." } },
+    };
+    html! { div #replica { (callout(Tone::Neutral, body)) } }
 }
 
 fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity: &VolumeActivity) -> Markup {
@@ -94,7 +112,10 @@ fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity:
             @if let Some(reason) = &compliance.reason { p.muted.small { (words::sentence(reason)) } }
         }))
         (fact("Encryption", words::prose(&volume.encryption.to_string())))
-        (fact("Clients", clients(volume, activity)))
+                    @if let Some(group) = cx.group_of(&volume.name) { (fact("Replication", html! {
+                "group " a href=(route!("/sites/{}", group.name)) { (group.name) } @if volume.is_replica { ", from site " } @else { ", to site " } (group.peer)
+            })) }
+            (fact("Clients", clients(volume, activity)))
         @if let Some(source) = &volume.source { (fact("Source", html! {
             (source.location.as_deref().unwrap_or("a backup"))
             p.muted.small { (format_bytes(source.done_bytes)) " of " (format_bytes(source.total_bytes)) " copied" }

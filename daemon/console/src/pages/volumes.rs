@@ -1,6 +1,6 @@
 //! The list of volumes, and the trash.
 
-use crate::actions::{self, selection, volumes};
+use crate::actions::{self, volumes};
 use crate::context::Context;
 use crate::fields::address;
 use crate::view::layout::Page;
@@ -34,7 +34,7 @@ const COLUMNS: [Column; 9] = [
 fn frame(cx: &Context, is_trash: bool, tools: Markup, content: Markup) -> Page {
     let views = tabs("Views", &[("Active", "/volumes", !is_trash), ("Trash", "/trash", is_trash)]);
     Page {
-        title: if is_trash { "Deleted volumes" } else { "Volumes" }.to_owned(),
+        title: if is_trash { "Trash" } else { "Volumes" }.to_owned(),
         tools: volumes::CREATE.primary(cx, &[]),
         body: html! { section #list .card { div.card-head { (views) div.tools { (tools) } } (content) } },
     }
@@ -45,7 +45,7 @@ pub(super) fn list(cx: &Context) -> Page {
     let (needle, key, is_reversed) = (search.to_lowercase(), sort.trim_start_matches('-'), sort.starts_with('-'));
     let is_shown = |volume: &&VolumeInfo| {
         let state = states::volume(volume).1;
-        let texts = [&volume.name, &volume.pool, volume.policy.as_deref().unwrap_or_default(), state.as_str()];
+        let texts = [volume.name.as_str(), &volume.pool, volume.policy.as_deref().unwrap_or_default(), state.as_str(), if volume.is_replica { states::REPLICA.1 } else { "" }];
         (node.is_empty() || volume.node.as_deref() == Some(node))
             && texts
                 .map(str::to_owned)
@@ -91,7 +91,7 @@ pub(super) fn list(cx: &Context) -> Page {
             actions::backups::BACK_UP,
             actions::grants::ADD,
             volumes::SET_POLICY,
-            selection::DELETE,
+            volumes::DELETE,
         ];
         let may_select = cx.caller.role >= xsan_api::Role::Operator;
         html! {
@@ -116,7 +116,7 @@ fn row(volume: &VolumeInfo, may_select: bool) -> Markup {
                 @for pair in volume.labels.pairs().take(LABELS_MAX) { a href=(address("/volumes", &[("q", &pair)])) { (pair) } }
                 @if volume.labels.labels.len() > LABELS_MAX { span { "…" } }
             } } }
-            td { (badge(states::volume(volume))) }
+            td { (badge(states::volume(volume))) @if volume.is_replica { " " (badge(states::REPLICA)) } }
             td.number { (format_bytes(volume.size)) }
             td.number.wide { (words::bytes(volume.live_bytes)) }
             td.number.wider { (volume.snapshots) }
@@ -157,10 +157,10 @@ pub(super) async fn trash(cx: &Context) -> Result<Page, ClientError> {
         ("Purged", ""),
         ("Actions", "actions"),
     ];
-    let text = "A deleted volume can be restored for one day, or until its pool runs low on free space.";
+    let text = "A volume in the trash can be restored for one day, or until its pool runs low on free space.";
     let content = html! {
         @if trashed.is_empty() { (empty("The trash is empty", text)) }
-        @else { (table("Deleted volumes", &columns, rows)) (pager) p.foot.muted.small { (text) } }
+        @else { (table("Trash", &columns, rows)) (pager) p.foot.muted.small { (text) } }
     };
     Ok(frame(cx, true, html! {}, content))
 }

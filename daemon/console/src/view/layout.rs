@@ -15,19 +15,21 @@ pub(crate) enum Section {
     Volumes,
     Pools,
     Backups,
+    Sites,
     Jobs,
     Access,
     Logs,
     Settings,
 }
 
-const NAVIGATION: [(Section, &str, &str, &str); 10] = [
+const NAVIGATION: [(Section, &str, &str, &str); 11] = [
     (Section::Overview, "Overview", "/", "M4 4h7v9H4zM15 4h5v5h-5zM15 13h5v7h-5zM4 17h7v3H4z"),
     (Section::Hosts, "Hosts", "/hosts", "M3 4h18v6H3zM3 14h18v6H3zM7 7h.01M7 17h.01"),
     (Section::Guests, "Guests", "/guests", "M3 4h18v12H3zM8 20h8M12 16v4"),
     (Section::Volumes, "Volumes", "/volumes", "M4 6a8 3 0 1016 0A8 3 0 104 6v12a8 3 0 0016 0V6M4 12a8 3 0 0016 0"),
     (Section::Pools, "Pools", "/pools", "M12 3l9 5-9 5-9-5zM3 12.5l9 5 9-5M3 17l9 5 9-5"),
     (Section::Backups, "Backups", "/backups", "M3 4h18v5H3zM5 9v11h14V9M10 13h4"),
+    (Section::Sites, "Sites", "/sites", "M3 5h7v14H3zM14 5h7v14h-7zM10 10h4M10 14h4"),
     (Section::Jobs, "Jobs", "/jobs", "M12 3a9 9 0 100 18 9 9 0 000-18M12 7v5l3 2"),
     (Section::Access, "Access", "/access", "M5 11h14v9H5zM8 11V8a4 4 0 018 0v3"),
     (Section::Logs, "Events", "/events", "M9 6h11M9 12h11M9 18h11M4 6h.01M4 12h.01M4 18h.01"),

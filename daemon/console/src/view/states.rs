@@ -4,6 +4,8 @@ use super::widgets::Tone;
 use super::words::capitalized;
 use xsan_api::{ComplianceState, DeviceInfo, NodeStatus, ObjectCondition, Overview, PoolStatus, Severity, VolumeInfo};
 
+pub(crate) const REPLICA: (Tone, &str) = (Tone::Neutral, "Replica");
+
 pub(crate) fn cluster(overview: &Overview) -> (Tone, &str) {
     let losses = || overview.status.problems.iter().filter(|problem| problem.is_data_loss());
     match overview.status.health.as_str() {

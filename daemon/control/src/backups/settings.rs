@@ -92,7 +92,7 @@ pub fn merge(
     let lacks_volumes = !has_selector && settings.volumes.is_empty();
     if lacks_volumes || lacks_place || (old.is_none() && request.every_seconds.is_none()) {
         return invalid(
-            "a backup schedule needs volumes, a label or guests, a repository (--to) and an interval (--every)",
+            "a backup schedule needs volumes, a label or guests, a repository and an interval",
         );
     }
     if settings.rule.every_seconds < EVERY_SECONDS_MIN {

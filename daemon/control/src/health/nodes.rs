@@ -136,16 +136,12 @@ pub(super) fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
         Some(Rebuild::Done) => ", and the rebuild is complete".to_owned(),
         Some(Rebuild::ByHand { reason }) => by_hand(reason),
     };
-    let unchecked = seen.volumes_unchecked_without(node);
-    match unchecked.is_empty() {
-        true if seen.volumes.iter().any(|volume| volume.redundancy == "lost") => {
-            format!("its data is offline{rebuilt}")
-        }
-        true => format!("its data is served from the remaining disks{rebuilt}"),
-        false => format!(
-            "its data is offline{rebuilt}; XSAN has not yet checked that enough shards remain for {}",
-            these(&unchecked)
-        ),
+    if !seen.volumes_unchecked_without(node).is_empty() {
+        format!("its disks are offline{rebuilt}; XSAN has not yet checked that enough shards remain")
+    } else if seen.volumes.iter().any(|volume| volume.redundancy == "lost") {
+        format!("its disks are offline{rebuilt}")
+    } else {
+        format!("its data is served from the remaining disks{rebuilt}")
     }
 }
 

@@ -32,6 +32,7 @@ pub fn overview(facts: &Facts, own: Option<NodeId>, status: ClusterStatus, polic
     Overview {
         age_millis: 0,
         now_millis: None,
+        mutes: Vec::new(),
         has_quorum: facts.metadata_answers,
         node: own.map(|own| node_name(view, own)),
         tolerance: Tolerance::of(&status, facts.metadata_answers),

@@ -167,10 +167,21 @@ impl Browser {
         );
     }
 
+    /// Stores the whole page in the directory `XSAN_SCREENSHOTS`, if that is set.
+    fn take_screenshot(&mut self) {
+        let Some(dir) = std::env::var_os("XSAN_SCREENSHOTS") else { return };
+        let page = self.evaluate("location.pathname.replaceAll('/', '-')");
+        let name = format!("{}-{:05}{}.png", self.child.id(), self.calls, page.as_str().expect("a path"));
+        let image = self.call("Page.captureScreenshot", json!({"captureBeyondViewport": true}));
+        let bytes = data_encoding::BASE64.decode(image["data"].as_str().expect("an image").as_bytes()).expect("Base64");
+        std::fs::write(Path::new(&dir).join(name), bytes).expect("written");
+    }
+
     /// Checks the page with axe-core, both wide and light, and narrow and dark.
     /// At 1,024 pixels, no table may need scrolling.
     pub fn assert_accessible(&mut self) {
         self.set_screen(1024, "light");
+        self.take_screenshot();
         let clipped = "[...document.querySelectorAll('.scroll')].filter(it => it.scrollWidth > it.clientWidth)
             .map(it => `${location.pathname}: ${it.ariaLabel}`)";
         assert_eq!(self.evaluate(clipped), json!([]));
