@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub enum JobKind {
     /// Backs up a volume.
     Backup,
-    /// Restores a backup to a new volume, or copies the source of an instant import.
+    /// Restores a backup to a new volume or guest, or copies the source of an instant import.
     Restore,
     /// Makes a clone independent.
     Flatten,
@@ -77,7 +77,7 @@ pub struct JobInfo {
     pub id: String,
     /// What it does.
     pub kind: JobKind,
-    /// The name that its volume, node or device had at the start; empty for a scrub.
+    /// The name that its volume, node or device had at the start, or `guest NAME`; empty for a scrub.
     pub subject: String,
     /// How far it is.
     pub state: JobState,
@@ -99,6 +99,9 @@ pub struct JobInfo {
     pub waits_for: Option<String>,
     /// The ID of the backup or of the volume that it has created.
     pub result: Option<String>,
+    /// What to know about its result, such as a device that a restored guest lacks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// Why it failed.
     pub error: Option<crate::ApiError>,
 }

@@ -334,6 +334,9 @@ operations! {
     /// Restore a backup to a new volume
     POST "/v1/repositories/{name}/backups/{id}/restore" restore_backup(name, id; RestoreBackup) -> JobInfo,
         Operator.for_tenants().audits("name policy pool");
+    /// Restore the backup of a guest, and define the guest on a host
+    POST "/v1/repositories/{name}/guests/{id}/restore" restore_guest(name, id; RestoreGuest) -> JobInfo,
+        Admin.audits("name node policy pool");
     /// Back up a volume
     POST "/v1/volumes/{name}/backups" back_up_volume(name; CreateBackup) -> JobInfo,
         Operator.for_tenants().audits("snapshot");

@@ -50,6 +50,44 @@ pub struct BackupInfo {
     pub was_restricted: Option<bool>,
     /// A verification has found it damaged.
     pub damaged: bool,
+    /// The backups of guests that have it as a disk. Tenants do not see them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub guests: Vec<GuestBackupInfo>,
+}
+
+/// The backup of a guest.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct GuestBackupInfo {
+    /// Its ID.
+    pub id: String,
+    /// The name or number that the guest had.
+    pub guest: String,
+    /// The time of its content, in milliseconds since 1970.
+    pub made_at_millis: u64,
+    /// It is a guest of Proxmox VE, which only `xsan virt restore` can define.
+    pub is_proxmox: bool,
+    /// The backup of one of its disks is missing or damaged.
+    pub damaged: bool,
+}
+
+/// Restores a libvirt guest to new volumes, and defines it on a host. Nothing is replaced, and the guest is not started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RestoreGuest {
+    /// That host. Default: the one that receives the request.
+    pub node: Option<String>,
+    /// Restore a copy with this name. It gets a new UUID, MAC addresses and volume names.
+    pub name: Option<String>,
+    /// What the names of the volumes add to the former ones.
+    pub suffix: Option<String>,
+    /// Their pool.
+    pub pool: Option<String>,
+    /// Their policy.
+    pub policy: Option<String>,
+    /// Define the guest at once. Its volumes read from the backup until further jobs have copied all data.
+    pub instant: bool,
+    /// Permit volumes that are not encrypted, although their originals were or may have been.
+    pub allow_plain: bool,
 }
 
 /// Backs up a volume.

@@ -56,7 +56,7 @@ fn parts(view: &MetaState, status: &ClusterStatus, job: &Job) -> Vec<JobStatus> 
         jobs.cloned().collect()
     };
     match &job.work {
-        Work::Backup { .. } | Work::Restore { .. } | Work::Fetch { .. } => Vec::new(),
+        Work::Backup { .. } | Work::Restore { .. } | Work::RestoreGuest { .. } | Work::Fetch { .. } => Vec::new(),
         Work::Scrub { .. } => listed("scrub", None),
         Work::Scheduled | Work::Snapshots => {
             listed(job.work.kind().in_text(), Some(format!("schedule {}", job.subject)))

@@ -21,7 +21,8 @@ pub(crate) fn add_to(status: &mut ClusterStatus, facts: &Facts) {
                 job.info(view, id);
             let state = if reason.is_some() || job.attempts == 0 { "waits" } else { "runs" }.to_owned();
             let node = job.node.and_then(|node| view.node(node)).map_or_default(|node| format!(" on {}", node.name));
-            let (job, subject) = (kind.in_text().to_owned(), format!("volume {subject} (job {id}{node})"));
+            let noun = if matches!(job.work, Work::RestoreGuest { .. }) { "" } else { "volume " };
+            let (job, subject) = (kind.in_text().to_owned(), format!("{noun}{subject} (job {id}{node})"));
             status.jobs.push(JobStatus {
                 job,
                 subject,

@@ -61,6 +61,15 @@ pub(crate) enum Work {
     Fetch {
         hold: u128,
     },
+    /// Defines a guest on `node`, so no other one can continue it. It has its warnings when it has succeeded.
+    RestoreGuest {
+        repository: String,
+        backup: String,
+        node: Option<NodeId>,
+        /// A [`xsan_api::RestoreGuest`] in JSON, which can gain fields.
+        request: String,
+        warnings: Vec<String>,
+    },
     /// An attempt of a backup schedule. Its record is the schedule itself.
     #[default]
     #[serde(skip)]
@@ -75,7 +84,7 @@ impl Work {
         match self {
             Self::Snapshots => JobKind::Snapshot,
             Self::Backup { .. } | Self::Scheduled => JobKind::Backup,
-            Self::Restore { .. } | Self::Fetch { .. } => JobKind::Restore,
+            Self::Restore { .. } | Self::RestoreGuest { .. } | Self::Fetch { .. } => JobKind::Restore,
             Self::Flatten { .. } => JobKind::Flatten,
             Self::Move { .. } => JobKind::Move,
             Self::Drain { .. } => JobKind::Drain,
@@ -87,14 +96,16 @@ impl Work {
     /// The named repository of a backup or a restore that a caller has requested.
     pub fn repository(&self) -> Option<&str> {
         match self {
-            Self::Backup { repository, .. } | Self::Restore { repository, .. } => Some(repository),
+            Self::Backup { repository, .. }
+            | Self::Restore { repository, .. }
+            | Self::RestoreGuest { repository, .. } => Some(repository),
             _ => None,
         }
     }
 
     /// Whether the job records its own progress.
     pub fn has_progress(&self) -> bool {
-        matches!(self, Self::Backup { .. } | Self::Restore { .. } | Self::Fetch { .. })
+        self.repository().is_some() || matches!(self, Self::Fetch { .. })
     }
 
     pub fn backs_up(&self, id: VolumeId) -> bool {
@@ -108,7 +119,7 @@ impl Work {
             Self::Move { volume, from, .. } => return PoolCommand::Change { volume, pool: from }.into(),
             Self::Drain { node } => view.devices_of(node).map(|device| device.id).collect(),
             Self::RemoveDevice { device } => vec![device],
-            Self::Backup { .. } | Self::Restore { .. } | Self::Fetch { .. } => Vec::new(),
+            Self::Backup { .. } | Self::Restore { .. } | Self::RestoreGuest { .. } | Self::Fetch { .. } => Vec::new(),
             Self::Scrub { .. } | Self::Scheduled | Self::Snapshots => Vec::new(),
         };
         let usable = devices.into_iter().filter(|device| !view.is_given_up(*device));
@@ -221,6 +232,7 @@ impl Job {
             eta_seconds: self.progress.and_then(|it| it.eta_seconds).filter(|_| is_running && self.waits_for.is_none()),
             waits_for: self.waits_for.clone().filter(|_| is_running),
             result,
+            warnings: if let Work::RestoreGuest { warnings, .. } = &self.work { warnings.clone() } else { Vec::new() },
             error,
         }
     }
@@ -383,7 +395,10 @@ pub(crate) fn add(
     let id = format!("{created_millis:011x}{:09x}", cluster.env().random() >> 28);
     let (subject, tenant, created_by) = (subject.to_owned(), caller.tenant.clone(), caller.to_string());
     let tenant_id = crate::tenants::of(view, caller)?.map_or(0, |tenant| tenant.id);
-    let node = cluster.own_node().filter(|node| !view.is_witness(*node));
+    let node = match work {
+        Work::RestoreGuest { node, .. } => node,
+        _ => cluster.own_node().filter(|node| !view.is_witness(*node)),
+    };
     let job = Job { work, subject, tenant, tenant_id, created_by, created_millis, node, ..Job::default() };
     job.put(view, records, &id);
     Ok(job.info(view, &id))

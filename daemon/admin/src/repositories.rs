@@ -12,12 +12,12 @@ use crate::{incomplete, options, paths, tenants, visibility};
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::options::{Changes, ENCRYPT};
-use raft_meta::{Creation, Incomplete, MetaState, NEW_VOLUME, Name, NewObject};
+use raft_meta::{Creation, Incomplete, MetaState, NEW_VOLUME, Name, NewObject, NodeState};
 use xsan_api::op;
 use xsan_api::text::name_of_time;
 use xsan_api::{
     ApiError, BackupInfo, Caller, CreateBackup, CreateImport, CreateRepository, Done, JobInfo, RepositoryInfo,
-    RestoreBackup, SourceLocation, command,
+    RestoreBackup, RestoreGuest, SourceLocation, command,
 };
 use xsan_api::{BackupQuery, PageQuery};
 use xsan_cluster::ClusterError;
@@ -25,6 +25,7 @@ use xsan_scheduler::NamedRepository;
 use xsan_types::{ErrorKind, VolumeId};
 
 const REPOSITORIES_MAX: usize = 1000;
+const GUEST_NAME_MAX: usize = 255;
 
 pub(super) fn routes() -> Routes {
     Routes::default()
@@ -35,6 +36,7 @@ pub(super) fn routes() -> Routes {
         .serve(op::list_backups(), list_backups)
         .serve(op::show_backup(), show_backup)
         .serve(op::restore_backup(), restore)
+        .serve(op::restore_guest(), restore_guest)
         .serve(op::back_up_volume(), back_up)
 }
 
@@ -130,6 +132,7 @@ async fn backups(admin: &Admin, caller: &Caller, name: &str) -> Result<Vec<Backu
         let is_own =
             |id: VolumeId| view.volume(id).map_or(id >= tenant.first_volume, |it| caller.sees(it.name.as_str()));
         backups.retain(|backup| caller.sees(&backup.volume) && backup.volume_id.map(VolumeId).is_some_and(is_own));
+        backups.iter_mut().for_each(|backup| backup.guests.clear());
     }
     Ok(backups)
 }
@@ -262,6 +265,56 @@ async fn restore(
         let job = jobs::add(cluster, view, records, &caller, work.clone(), &request.name)?;
         records.put(view, Some(NEW_VOLUME), "", &LastTransfer(job.id.clone()));
         Ok(job)
+    });
+    Ok(Json(started.await?))
+}
+
+async fn restore_guest(
+    admin: Admin,
+    caller: Caller,
+    Path((repository, id)): Path<(String, String)>,
+    Json(request): Json<RestoreGuest>,
+) -> Answer<JobInfo> {
+    let (cluster, all) = (&*admin.cluster, backups(&admin, &caller, &repository).await?);
+    let Some(backup) = all.iter().flat_map(|backup| &backup.guests).find(|guest| guest.id == id) else {
+        let message = format!("repository {repository} has no backup {id:?} of a guest");
+        return Err(ApiError::new(ErrorKind::NotFound, message, "use an ID from the `guests` of its backups").into());
+    };
+    if backup.is_proxmox {
+        let restore = command!("virt restore {} --from {}", id, find(&cluster.view(), &caller, &repository)?.place);
+        let message = "the daemon cannot write the configuration of Proxmox VE";
+        return Err(ApiError::new(ErrorKind::Invalid, message, &format!("run `{restore}` on a host")).into());
+    }
+    if [&request.name, &request.suffix].into_iter().flatten().any(|text| text.is_empty() || text.len() > GUEST_NAME_MAX)
+    {
+        return invalid(format!("a name or a suffix must have 1 to {GUEST_NAME_MAX} bytes"));
+    }
+    let node =
+        request.node.as_ref().map(|name| crate::nodes::find_node(&admin, name)).transpose()?.or(cluster.own_node());
+    let subject = format!("guest {}", request.name.as_ref().unwrap_or(&backup.guest));
+    let started = transact_batch(cluster, |view, records, batch| {
+        xsan_cluster::witness::refuse(view, node)?;
+        if let Some(node) = node.and_then(|node| view.node(node)).filter(|node| node.state == NodeState::Down) {
+            return Err(ApiError::new(
+                ErrorKind::Invalid,
+                format!("node {} is down", node.name),
+                "choose another host",
+            )
+            .into());
+        }
+        provision::pool(view, &caller, request.pool.as_deref(), request.policy.as_deref(), None)?;
+        provision::policy(view, &caller, request.policy.as_deref())?;
+        // Release 0.3.0 cannot read the job.
+        view.raise_command(raft_meta::format::GUESTS_SINCE).into_iter().for_each(|raise| batch.push(raise));
+        let request = serde_json::to_string(&request).unwrap_or_default();
+        let work = Work::RestoreGuest {
+            repository: repository.clone(),
+            backup: id.clone(),
+            node,
+            request,
+            warnings: Vec::new(),
+        };
+        jobs::add(cluster, view, records, &caller, work, &subject)
     });
     Ok(Json(started.await?))
 }

@@ -2,7 +2,9 @@
 
 use crate::fields::Fields;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{ApiError, Caller, DeviceInfo, DiskHealth, FORBIDDEN, NodeStatus, Overview, ReplicationInfo, Role, VolumeInfo};
+use xsan_api::{
+    ApiError, Caller, DeviceInfo, DiskHealth, FORBIDDEN, NodeStatus, Overview, ReplicationInfo, Role, VolumeInfo,
+};
 use xsan_env::Env;
 
 /// A request with its user, and the [`Overview`] that it dereferences to.

@@ -138,7 +138,8 @@ impl Visit {
         if self.is_post && path == "/logout" {
             return Ok(self.end_session("/login"));
         }
-        let cx = Context::load(&self.env, self.client.with_token(&token), csrf, fields, self.is_refresh, self.is_post).await?;
+        let cx = Context::load(&self.env, self.client.with_token(&token), csrf, fields, self.is_refresh, self.is_post)
+            .await?;
         let action = actions::at(path);
         let section = action.map_or_else(|| Section::of(path), |action| action.section);
         let (page, mut notice) = match action {

@@ -39,7 +39,14 @@ macro_rules! stored {
         }
     )*};
 }
-stored!(Target = "target/", Sent = "sent/", Failure = "failure/", Mute = "mute/", MutedObject = "muted/", ClusterName = "name/");
+stored!(
+    Target = "target/",
+    Sent = "sent/",
+    Failure = "failure/",
+    Mute = "mute/",
+    MutedObject = "muted/",
+    ClusterName = "name/"
+);
 
 /// Where messages go. It has no `Debug`, because it contains secrets.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -361,7 +361,10 @@ impl Settings {
             return invalid("the interval must be between a second and a week", "");
         }
         if self.warn_after_seconds() <= self.every_seconds {
-            return invalid("the age from which health warns must exceed the interval", "raise that age, or shorten the interval");
+            return invalid(
+                "the age from which health warns must exceed the interval",
+                "raise that age, or shorten the interval",
+            );
         }
         match &self.selection {
             Selection::Label(text) | Selection::Guest(text)

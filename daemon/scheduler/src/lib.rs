@@ -9,7 +9,7 @@
 //! | `run`, `cut`, `snapshots` | the subjects of an attempt, and their snapshots |
 //! | `points`, `state` | recovery points that stay in the cluster |
 //! | `attempt`, `retention`, `verifier`, `evidence` | those that are backups |
-//! | `repositories` | the repositories that jobs use |
+//! | `repositories`, `restore` | the repositories that jobs use, and the restore of a guest from one |
 //! | `sources`, `inspection` | open and check the sources of instant restores and imports |
 //! | `runner`, `system`, `hypervisor` | the interfaces to repositories and guests, and their implementations outside the simulator |
 #![forbid(unsafe_code)]
@@ -25,6 +25,7 @@ mod leader;
 mod meter;
 mod points;
 mod repositories;
+mod restore;
 mod retention;
 mod run;
 mod runner;

@@ -5,11 +5,11 @@ use crate::scheduler::Scheduler;
 use crate::system::{self, OpenRepository};
 use raft_meta::{BackupSettings, MetaState, Record, Table};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use xsan_api::{ApiError, BackupInfo, VolumeBackup};
-use xsan_backup::Background;
-use xsan_backup_client::Store;
+use xsan_api::{ApiError, BackupInfo, GuestBackupInfo, VolumeBackup};
+use xsan_backup::{Background, BackupId, Platform};
+use xsan_backup_client::{Catalog, Store};
 use xsan_cluster::ClusterError;
 use xsan_control::backups::plain;
 use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
@@ -52,6 +52,24 @@ impl NamedRepository {
     }
 }
 
+/// The backups of guests, by the backups of their disks.
+fn guests_by_disk(Catalog { list, guests, .. }: &Catalog) -> BTreeMap<BackupId, Vec<GuestBackupInfo>> {
+    let intact = BTreeSet::from_iter(list.backups.iter().filter(|it| list.is_intact(it)).map(|it| it.id));
+    let mut by_disk = BTreeMap::<_, Vec<_>>::new();
+    for guest in &guests.backups {
+        let disks = BTreeSet::from_iter(guest.disks.iter().map(|disk| disk.backup));
+        let info = GuestBackupInfo {
+            id: guest.id.to_string(),
+            guest: guest.name.clone(),
+            made_at_millis: guest.made_at,
+            is_proxmox: guest.platform == Platform::Proxmox,
+            damaged: !disks.is_subset(&intact),
+        };
+        disks.into_iter().for_each(|disk| by_disk.entry(disk).or_default().push(info.clone()));
+    }
+    by_disk
+}
+
 impl Scheduler {
     /// Checks that all online hosts reach the same repository, and creates it if there is none.
     ///
@@ -91,9 +109,10 @@ impl Scheduler {
     /// This host cannot read it.
     pub async fn backups(&self, named: &NamedRepository) -> Result<Vec<BackupInfo>, ApiError> {
         let store = self.store(named).await?;
-        let (env, listing) = (store.env.clone(), async move { store.list().await });
-        let list = self.member.env.timeout(LIST_TIMEOUT, Background::run(&env, listing)).await;
-        let list = list.ok_or_else(|| named.unusable("does not respond"))??;
+        let (env, listing) = (store.env.clone(), async move { Catalog::read(&store).await });
+        let catalog = self.member.env.timeout(LIST_TIMEOUT, Background::run(&env, listing)).await;
+        let catalog = catalog.ok_or_else(|| named.unusable("does not respond"))??;
+        let (list, mut guests) = (&catalog.list, guests_by_disk(&catalog));
         let view = self.member.view();
         let original = |backup: &xsan_backup::Backup| (backup.cluster == view.cluster).then_some(backup.volume);
         let backups = list.backups.iter().map(|backup| BackupInfo {
@@ -106,6 +125,7 @@ impl Scheduler {
             was_encrypted: plain::was_encrypted(&view, original(backup), backup.provenance.was_encrypted),
             was_restricted: backup.provenance.was_restricted,
             damaged: !list.is_intact(backup),
+            guests: guests.remove(&backup.id).unwrap_or_default(),
         });
         let mut backups: Vec<BackupInfo> = backups.collect();
         backups.sort_by(|one, other| one.id.cmp(&other.id));

@@ -141,9 +141,9 @@ impl Runner for SystemRunner {
 /// A repository that exchanges data with the volumes of this cluster.
 #[derive(Clone)]
 pub struct OpenRepository {
-    client: Client,
+    pub(crate) client: Client,
     cluster: ClusterId,
-    store: Store,
+    pub(crate) store: Store,
     listing: Arc<Mutex<Listing>>,
 }
 

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const OPEN_WITHIN: Duration = Duration::from_secs(60);
 
 /// The settings of a volume that is created for a copy.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct NewVolume {
     /// Its pool, unless the policy selects one.
     pub pool: Option<String>,

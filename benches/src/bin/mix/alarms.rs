@@ -10,7 +10,8 @@ use xsan_benches::process::Result;
 
 const NAME: &str = "alarms";
 /// Warnings that are true of a host or disk that is merely slow, as on a loaded machine. They must clear.
-const OF_SLOW_HOSTS: [&str; 5] = ["NODE_SILENT", "DEVICE_SLOW", "JOURNAL_SHORT", "POSITIONS_MISSING", "REPLICATION_PEER_SILENT"];
+const OF_SLOW_HOSTS: [&str; 5] =
+    ["NODE_SILENT", "DEVICE_SLOW", "JOURNAL_SHORT", "POSITIONS_MISSING", "REPLICATION_PEER_SILENT"];
 /// Further warnings that are true while a host has failed.
 const OF_FAILURES: [&str; 5] =
     ["NODE_DOWN", "VOLUME_UNSERVED", "MOVE_WAITS", "VOLUME_INCOMPLETE", "COLD_SCRUB_INCOMPLETE"];

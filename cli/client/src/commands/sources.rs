@@ -5,7 +5,7 @@ use super::{Failure, Output, consent, output, warnings};
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
-use xsan_api::{CreateImport, GiveUpSource, MoveSource, SourceLocation, VolumeInfo, command};
+use xsan_api::{GiveUpSource, JobInfo, MoveSource, SourceLocation, VolumeInfo, command};
 use xsan_types::format_bytes;
 use xsan_virt::image::Format;
 
@@ -79,10 +79,9 @@ pub(super) fn image_location(
     Ok(SourceLocation::Image { path: absolute(image)?, format, trusted, ignore_snapshots })
 }
 
-/// Creates a volume with a source, and warns of what that implies.
-pub(super) async fn create(client: &Client, request: &CreateImport) -> Result<VolumeInfo, Failure> {
-    let job = client.import_volume(request).await?;
-    let volume = warnings::find_and_warn(client, &request.name).await?;
+/// Warns of what it implies that a job still copies a new volume.
+pub(super) async fn warn(client: &Client, name: &str, job: &JobInfo) -> Result<VolumeInfo, Failure> {
+    let volume = warnings::find_and_warn(client, name).await?;
     if let Some(free) = warnings::free_space_below(client, &volume, volume.size).await {
         let (size, free, pool) = (format_bytes(volume.size), format_bytes(free), &volume.pool);
         output::warning!(

@@ -38,6 +38,7 @@ fn verdict(view: &MetaState, work: &Work) -> Option<Verdict> {
         Work::RemoveDevice { device } => (is_leaving(view, device), !view.devices.contains_key(&device)),
         Work::Backup { .. }
         | Work::Restore { .. }
+        | Work::RestoreGuest { .. }
         | Work::Fetch { .. }
         | Work::Scrub { .. }
         | Work::Scheduled

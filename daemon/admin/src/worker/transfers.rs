@@ -20,6 +20,16 @@ const ATTEMPTS_MAX: u32 = 8;
 /// Each report is a change of the metadata.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
+/// The warnings that the record of a job keeps.
+const WARNINGS_MAX: usize = 32;
+
+#[derive(Default)]
+struct Outcome {
+    /// The ID of a new backup.
+    backup: Option<String>,
+    warnings: Vec<String>,
+}
+
 fn gone(what: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("another request has deleted or changed the {what} of this job"), "")
 }
@@ -65,8 +75,8 @@ async fn attempt(task: &Assignment) -> Result<(), ClusterError> {
     };
     drop(slot);
     match result {
-        Ok(backup) => {
-            while succeed(task, backup.clone(), meter.read().0.total).await.is_err() {
+        Ok(outcome) => {
+            while succeed(task, &outcome, meter.read().0.total).await.is_err() {
                 cluster.env().sleep(super::RETRY_AFTER).await;
             }
             Ok(())
@@ -89,9 +99,12 @@ async fn attempt(task: &Assignment) -> Result<(), ClusterError> {
 }
 
 /// A restored volume becomes usable with the same command, so a cancellation never deletes one that a guest could open.
-async fn succeed(task: &Assignment, backup: Option<String>, total_bytes: u64) -> Result<(), ClusterError> {
+async fn succeed(task: &Assignment, outcome: &Outcome, total_bytes: u64) -> Result<(), ClusterError> {
     let ended = task.update(|view, job, batch| {
-        let mut result = backup.clone();
+        let mut result = outcome.backup.clone();
+        if let Work::RestoreGuest { warnings, .. } = &mut job.work {
+            *warnings = outcome.warnings.iter().take(WARNINGS_MAX).map(|text| format!("{text:.500}")).collect();
+        }
         if let Work::Restore { token, .. } = job.work {
             let Some(volume) = live_target(view, task, token) else {
                 return task.end(job, Verdict::failed(gone("volume")));
@@ -121,8 +134,7 @@ async fn report(task: &Assignment, meter: &Meter) -> ! {
     }
 }
 
-/// Returns the ID of a new backup.
-async fn transfer(task: &Assignment, meter: &Arc<Meter>) -> Result<Option<String>, ApiError> {
+async fn transfer(task: &Assignment, meter: &Arc<Meter>) -> Result<Outcome, ApiError> {
     let cluster = &*task.admin.cluster;
     let named = NamedRepository::find(&cluster.view(), task.job.work.repository().unwrap_or_default())?;
     let repository = scheduler(&task.admin)?.open(&named).await?;
@@ -133,7 +145,17 @@ async fn transfer(task: &Assignment, meter: &Arc<Meter>) -> Result<Option<String
     match &task.job.work {
         Work::Restore { backup, token, .. } => {
             let name = name_of(restore_target(&view, &task.id, *token))?;
-            repository.restore(backup.clone(), name, *token, meter.begin()).await.map(|()| None)
+            repository.restore(backup.clone(), name, *token, meter.begin()).await.map(|()| Outcome::default())
+        }
+        Work::RestoreGuest { backup, node, request, .. } => {
+            if let Some(node) = node.filter(|node| cluster.own_node().is_some_and(|own| own != *node)) {
+                let message = format!("node {} went down before it had defined the guest", node_name(&view, node));
+                return Err(ApiError::new(ErrorKind::NotFound, message, "wait for it, or choose another host"));
+            }
+            let request = serde_json::from_str(request)
+                .map_err(|error| ApiError::new(ErrorKind::Corrupt, error.to_string(), ""))?;
+            let warnings = repository.restore_guest(backup.clone(), request, named.key_file, meter.begin()).await?;
+            Ok(Outcome { backup: None, warnings })
         }
         Work::Backup { volume, snapshot, root, .. } => {
             let names = [name_of(view.volume(*volume))?];
@@ -162,9 +184,9 @@ async fn transfer(task: &Assignment, meter: &Arc<Meter>) -> Result<Option<String
                     let _ = delete_snapshot(task, *volume, &older.name).await;
                 }
             }
-            Ok(Some(backup))
+            Ok(Outcome { backup: Some(backup), warnings: Vec::new() })
         }
-        _ => Ok(None),
+        _ => Ok(Outcome::default()),
     }
 }
 

@@ -102,7 +102,8 @@ async fn restore(cx: &Context) -> Planned<'_> {
     let encrypt = !backup.was_encrypted && form.checkbox("encrypt", "Encrypt it. This cannot be turned off.");
     let instant = form.checkbox("instant", INSTANT);
     form.runs(async move {
-        let request = RestoreBackup { name: fields::name(&name)?, pool, policy, encrypt, instant, ..RestoreBackup::default() };
+        let request =
+            RestoreBackup { name: fields::name(&name)?, pool, policy, encrypt, instant, ..RestoreBackup::default() };
         cx.client.restore_backup(repository, id, &request).await?;
         if instant {
             return Ok(Outcome::at(page_of(&name), format!("volume {name} is ready, and is being restored")));

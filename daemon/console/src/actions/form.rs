@@ -96,7 +96,15 @@ pub(super) struct Form<'a> {
 impl<'a> Form<'a> {
     pub fn new(cx: &'a Context, title: impl Into<String>, subcommand: &str) -> Self {
         let commands = vec![CommandLine::new(subcommand)];
-        Self { fields: &cx.fields, is_submitted: cx.is_submitted, commands, title: title.into(), body: html! {}, loss: None, back: None }
+        Self {
+            fields: &cx.fields,
+            is_submitted: cx.is_submitted,
+            commands,
+            title: title.into(),
+            body: html! {},
+            loss: None,
+            back: None,
+        }
     }
 
     /// Names the object of the command.
@@ -167,7 +175,8 @@ impl<'a> Form<'a> {
     fn input(&mut self, input: Input<'_>, is_required: bool) -> Option<String> {
         let Input { name, label, hint, default, word, is_secret } = input;
         let text = self.fields.or(name, default);
-        let (kind, shown) = (if is_secret { "password" } else { "text" }, if is_secret && !self.is_submitted { "" } else { text });
+        let (kind, shown) =
+            (if is_secret { "password" } else { "text" }, if is_secret && !self.is_submitted { "" } else { text });
         self.show(html! {
             div.field data-key=(name) {
                 label for=(name) { (label) @if !is_required { " " span.muted { "(optional)" } } }
@@ -186,12 +195,20 @@ impl<'a> Form<'a> {
     }
 
     /// A required field, and its value or an error that names the field.
-    pub fn parsed<T, E: Display>(&mut self, input: Input<'_>, parse: impl Fn(&str) -> Result<T, E>) -> Result<T, ClientError> {
+    pub fn parsed<T, E: Display>(
+        &mut self,
+        input: Input<'_>,
+        parse: impl Fn(&str) -> Result<T, E>,
+    ) -> Result<T, ClientError> {
         labelled(input.label, parse(&self.required(input)))
     }
 
     /// The same for a field that may be empty.
-    pub fn parsed_if_set<T, E: Display>(&mut self, input: Input<'_>, parse: impl Fn(&str) -> Result<T, E>) -> Result<Option<T>, ClientError> {
+    pub fn parsed_if_set<T, E: Display>(
+        &mut self,
+        input: Input<'_>,
+        parse: impl Fn(&str) -> Result<T, E>,
+    ) -> Result<Option<T>, ClientError> {
         labelled(input.label, self.optional(input).as_deref().map(parse).transpose())
     }
 
@@ -295,7 +312,15 @@ mod tests {
     fn input_stays_one_argument_of_the_command_and_a_secret_is_nowhere() {
         let fields = &Fields([("size", "1 GiB; id"), ("url", "s3cr3t")].map(|(a, b)| (a.into(), b.into())).into());
         let commands = vec![CommandLine::new("volume create")];
-        let mut form = Form { fields, is_submitted: false, commands, title: String::new(), body: html! {}, loss: None, back: None };
+        let mut form = Form {
+            fields,
+            is_submitted: false,
+            commands,
+            title: String::new(),
+            body: html! {},
+            loss: None,
+            back: None,
+        };
         let values = [NAME, input("size", "", ""), input("url", "", "").secret()].map(|input| form.required(input));
         assert_eq!((form.optional(input("pool", "", "")), form.checkbox("shared", "")), (None, false));
         assert_eq!(form.command(), "xsan volume create NAME --size '1 GiB; id'");

@@ -52,7 +52,7 @@ async fn cancel(cx: &Context) -> Planned<'_> {
         _ if !job.cancelable => {
             return Err(invalid(format!("the job cannot be canceled; its state is {}", job.state.in_text()), ""));
         }
-        JobKind::Restore => "The incomplete volume is deleted. The backup stays.",
+        JobKind::Restore => "The volumes that still lack data are deleted. The backup stays.",
         JobKind::Backup | JobKind::Snapshot => "Earlier recovery points stay.",
         JobKind::Flatten => "The volume stays a clone, and keeps what it has copied.",
         JobKind::Move => "The volume moves back to its former pool.",

@@ -31,7 +31,8 @@ pub(super) fn ask(
         })
     });
     let Some(every) = every else { return Ok(ChangeSchedule { every_seconds: Some(0), ..ChangeSchedule::default() }) };
-    let [keep, daily, weekly, monthly, yearly] = std::array::from_fn(|at| labelled(FIELDS[at].1, counts[at].parse()).map(Some));
+    let [keep, daily, weekly, monthly, yearly] =
+        std::array::from_fn(|at| labelled(FIELDS[at].1, counts[at].parse()).map(Some));
     let every_seconds = Some(labelled("Interval", xsan_api::values::seconds(every))?);
     Ok(ChangeSchedule {
         every_seconds,

@@ -22,26 +22,34 @@ actions! {
 }
 
 fn ask_name(form: &mut Form<'_>) -> String {
-    form.required(input("name", "Name", "The name by which this cluster knows the other one, for example west.").argument())
+    form.required(
+        input("name", "Name", "The name by which this cluster knows the other one, for example west.").argument(),
+    )
 }
 
 fn ask_own_addresses(form: &mut Form<'_>) -> Vec<String> {
     let hint = "Behind NAT or a tunnel: where the other site reaches this one, as HOST:PORT, separated by commas.";
-    let addresses = fields::items(&form.optional(input("addresses", "Addresses of this site", hint).omitted()).unwrap_or_default());
+    let addresses =
+        fields::items(&form.optional(input("addresses", "Addresses of this site", hint).omitted()).unwrap_or_default());
     form.option("address", &addresses);
     addresses
 }
 
 /// How this site receives replicas.
 fn ask_settings(cx: &Context, form: &mut Form<'_>, old: &SiteInfo) -> Result<ChangeSite, ClientError> {
-    let unchanged = old.pool.as_ref().map_or_else(|| "(The default pool)".to_owned(), |pool| format!("Unchanged: {pool}"));
+    let unchanged =
+        old.pool.as_ref().map_or_else(|| "(The default pool)".to_owned(), |pool| format!("Unchanged: {pool}"));
     let pool = form.any_name("pool", "Pool of new replicas", None, &unchanged, &cx.pool_names());
     let hint = match old.limit_bytes {
         Some(limit) => format!("Leave it empty to keep {}. 0 ends the limit.", words::rate(limit)),
         None => "The most that this site receives, for example 10MiB/s.".to_owned(),
     };
-    let limit_bytes = form.parsed_if_set(input("limit", "Bandwidth limit", &hint), |text| if text == "0" { Ok(0) } else { rate(text) });
-    let (known, hint) = (old.addresses.join(", "), "Where this site reaches the other one, in place of the addresses that it has given.");
+    let limit_bytes = form
+        .parsed_if_set(input("limit", "Bandwidth limit", &hint), |text| if text == "0" { Ok(0) } else { rate(text) });
+    let (known, hint) = (
+        old.addresses.join(", "),
+        "Where this site reaches the other one, in place of the addresses that it has given.",
+    );
     let addresses = form.optional(input("peer-addresses", "Addresses of the other site", hint).or(&known).omitted());
     let peer_addresses = addresses.map(|text| fields::items(&text)).filter(|addresses| *addresses != old.addresses);
     form.option("peer-address", peer_addresses.iter().flatten());
@@ -67,11 +75,14 @@ async fn accept(cx: &Context) -> Planned<'_> {
     let mut form = Form::new(cx, "Accept an invitation", "replication accept");
     form.text("This site then keeps replicas of the groups that the other one creates.");
     let name = ask_name(&mut form);
-    let invitation = form.required(input("invitation", "Invitation", "The secret that the other site has shown.").secret());
+    let invitation =
+        form.required(input("invitation", "Invitation", "The secret that the other site has shown.").secret());
     form.argument("INVITATION");
     let (settings, addresses) = (ask_settings(cx, &mut form, &SiteInfo::default()), ask_own_addresses(&mut form));
     form.runs(async move {
-        cx.client.accept_site(&AcceptSite { name: fields::name(&name)?, invitation, addresses, settings: settings? }).await?;
+        cx.client
+            .accept_site(&AcceptSite { name: fields::name(&name)?, invitation, addresses, settings: settings? })
+            .await?;
         Ok(format!("paired with site {name}; to replicate volumes, create a group there"))
     })
 }
@@ -96,7 +107,11 @@ async fn remove(cx: &Context) -> Planned<'_> {
     let name = selected(cx).await?.name;
     let mut form = Form::new(cx, format!("Remove site {name}"), "replication peer remove").of(&name);
     let groups = cx.status.replication.iter().filter(|group| group.peer == name && !group.all_guests).count();
-    let stopped = if groups == 0 { String::new() } else { format!(" The replication of {} stops until a new invitation is accepted.", counted(groups, "group")) };
+    let stopped = if groups == 0 {
+        String::new()
+    } else {
+        format!(" The replication of {} stops until a new invitation is accepted.", counted(groups, "group"))
+    };
     form.loses(&name, format!("The access of site {name}, and any invitation for it.{stopped} No volume is deleted."));
     form.sends(cx.client.remove_site(&name), format!("site {name} removed"))
 }

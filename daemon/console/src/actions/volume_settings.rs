@@ -141,7 +141,9 @@ async fn lock(cx: &Context) -> Planned<'_> {
     let which = format!("{volume}@{snapshot}");
     let mut form = Form::new(cx, format!("Lock snapshot {which}"), "snapshot lock").of(&which);
     let time = form.parsed(input("time", "Duration", "For example 30d.").option("for"), seconds);
-    let end = time.as_ref().map_or_else(|_| "the lock ends".to_owned(), |time| words::date(cx.now_millis + u64::from(*time) * 1000));
+    let end = time
+        .as_ref()
+        .map_or_else(|_| "the lock ends".to_owned(), |time| words::date(cx.now_millis + u64::from(*time) * 1000));
     form.loses(&snapshot, format!("Until {end}, nobody can delete the snapshot, free its space or shorten the lock."));
     form.runs(async move {
         let request = LockSnapshot { seconds: time?.into() };

@@ -44,9 +44,10 @@ pub(super) fn refuse_in_use(volume: &VolumeInfo) -> Result<(), ClientError> {
 /// A volume, unless only replication may change it.
 pub(super) fn changeable<'a>(cx: &'a Context, name: &str) -> Result<&'a VolumeInfo, ClientError> {
     match cx.status.volume(name)? {
-        VolumeInfo { is_replica: true, .. } => {
-            Err(invalid(format!("volume {name} is a replica"), "do this at the primary site, or promote its group on the page Sites"))
-        }
+        VolumeInfo { is_replica: true, .. } => Err(invalid(
+            format!("volume {name} is a replica"),
+            "do this at the primary site, or promote its group on the page Sites",
+        )),
         volume => Ok(volume),
     }
 }
@@ -128,7 +129,9 @@ async fn delete(cx: &Context) -> Planned<'_> {
         );
         form.callout(Tone::Warning, &text);
     }
-    let described = volumes.iter().map(|it| format!("{} (size {}, live data {})", it.name, format_bytes(it.size), words::bytes(it.live_bytes)));
+    let described = volumes
+        .iter()
+        .map(|it| format!("{} (size {}, live data {})", it.name, format_bytes(it.size), words::bytes(it.live_bytes)));
     let text = format!(
         "This moves {} to the trash{}. A volume there is deleted permanently after one day, or earlier if its pool runs low on free space.",
         Vec::from_iter(described).join(", "),

@@ -8,7 +8,8 @@ use crate::view::words;
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
 use xsan_api::{
-    ApiTokenInfo, ApiTokenState, ClientInfo, DefaultAccess, Grant, Grantee, PageQuery, Role, TenantInfo, VolumeAccess, VolumeInfo,
+    ApiTokenInfo, ApiTokenState, ClientInfo, DefaultAccess, Grant, Grantee, PageQuery, Role, TenantInfo, VolumeAccess,
+    VolumeInfo,
 };
 
 pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
@@ -154,8 +155,13 @@ pub(super) fn of_volume(cx: &Context, volume: &VolumeInfo, access: &Result<Volum
             (true, false) => table("Grants", &with_actions(&["Granted to", "Access"]), rows),
         }
     });
-    card("access", "Access", grants::ADD.button(cx, &[("volume", name)]), html! {
-        (body)
-        @if volume.is_replica { p.foot.muted.small { "A replica refuses all guests. Add the grants that they will need after a failover now." } }
-    })
+    card(
+        "access",
+        "Access",
+        grants::ADD.button(cx, &[("volume", name)]),
+        html! {
+            (body)
+            @if volume.is_replica { p.foot.muted.small { "A replica refuses all guests. Add the grants that they will need after a failover now." } }
+        },
+    )
 }

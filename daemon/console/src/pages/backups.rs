@@ -1,16 +1,16 @@
 //! Repositories, their backups, and backup schedules.
 
-use crate::actions::backups as actions;
+use crate::actions::{backups as actions, guests};
 use crate::context::Context;
 use crate::view::layout::Page;
-use crate::view::widgets::{Tone, badge, card, empty, loaded, paged, table, with_actions};
+use crate::view::widgets::{Tone, badge, card, command, empty, loaded, paged, table, tabs, with_actions};
 use crate::view::words;
 use maud::{Markup, html};
 use std::cmp::Reverse;
 use std::time::Duration;
 use xsan_api::client::ClientError;
 use xsan_api::text::{exact_duration, names};
-use xsan_api::{BackupInfo, BackupScheduleInfo, RepositoryInfo, VerificationInfo};
+use xsan_api::{BackupInfo, BackupScheduleInfo, GuestBackupInfo, RepositoryInfo, VerificationInfo};
 
 /// A slow repository must not make the page stale. A later refresh shows its backups.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -82,11 +82,7 @@ fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
             }
         } }
     };
-    table(
-        "Schedules",
-        &with_actions(&["Name", "Backs up", "Last success", "Last verification"]),
-        rows,
-    )
+    table("Schedules", &with_actions(&["Name", "Backs up", "Last success", "Last verification"]), rows)
 }
 
 fn guests(schedule: &BackupScheduleInfo) -> Markup {
@@ -116,33 +112,68 @@ fn verification(cx: &Context, verification: &VerificationInfo) -> Markup {
     }
 }
 
+fn volume_backups(cx: &Context, repository: &str, backups: &[&BackupInfo]) -> Markup {
+    let rows = html! {
+        @for backup in backups { tr data-key=(backup.id) {
+            th scope="row" { (backup.volume) @if backup.volume_id.is_none() { " " span.muted { "(another cluster)" } } }
+            td { (words::date(backup.made_at_millis)) }
+            td.nowrap { (words::bytes(backup.size)) }
+            td.nowrap { (words::bytes(backup.sent_bytes)) }
+            td.code { (backup.id) @if backup.damaged { " " (badge((Tone::Bad, "Damaged"))) } }
+            td.actions { (actions::RESTORE.in_row(cx, "Restore", &[("of-repository", repository), ("id", &backup.id)])) }
+        } }
+    };
+    table("Backups", &with_actions(&["Volume", "Content of", "Size", "Sent", "ID"]), rows)
+}
+
+fn guest_backups(cx: &Context, repository: &RepositoryInfo, backups: &[&GuestBackupInfo]) -> Markup {
+    let rows = html! {
+        @for backup in backups { tr data-key=(backup.id) {
+            th scope="row" { (backup.guest) }
+            td { (words::date(backup.made_at_millis)) }
+            td.code { (backup.id) @if backup.damaged { " " (badge((Tone::Bad, "Damaged"))) } }
+            @if backup.is_proxmox {
+                @let restore = xsan_api::command!("virt restore {}", backup.id).options("from", &repository.place).options("key-file", &repository.key_file);
+                td { p.muted.small { "To restore it, run this on a host of Proxmox VE:" } (command(&restore.to_string())) }
+            } @else {
+                td.actions { (guests::RESTORE.in_row(cx, "Restore", &[("of-repository", &repository.name), ("id", &backup.id)])) }
+            }
+        } }
+    };
+    table("Backups of guests", &with_actions(&["Guest", "Content of", "ID"]), rows)
+}
+
 pub(super) async fn repository(cx: &Context, name: &str) -> Result<Page, ClientError> {
     let repository = cx.client.show_repository(name).await?;
-    let (path, search) = (route!("/backups/{}", name), cx.fields.text("q"));
+    let (path, search, view) = (route!("/backups/{}", name), cx.fields.text("q"), cx.fields.text("of"));
+    let (number, query, of_guests) = (cx.fields.text("page"), &[("q", search), ("of", view)], view == "guests");
     let list = |all: &Vec<BackupInfo>| {
-        let mut backups: Vec<&BackupInfo> = all.iter().filter(|backup| backup.volume.contains(search)).collect();
-        backups.sort_by_key(|backup| Reverse(backup.made_at_millis));
-        let (page, pager) = paged(&backups, cx.fields.text("page"), &path, &[("q", search)]);
-        let rows = html! {
-            @for backup in page { tr data-key=(backup.id) {
-                th scope="row" { (backup.volume) @if backup.volume_id.is_none() { " " span.muted { "(another cluster)" } } }
-                td.nowrap { (words::date(backup.made_at_millis)) }
-                td { (words::bytes(backup.size)) }
-                td { (words::bytes(backup.sent_bytes)) }
-                td { span.code { (backup.id) } @if backup.damaged { " " (badge((Tone::Bad, "Damaged"))) } }
-                td.actions { (actions::RESTORE.in_row(cx, "Restore", &[("of-repository", name), ("id", &backup.id)])) }
-            } }
+        let (rows, pager) = if of_guests {
+            let mut backups =
+                Vec::from_iter(all.iter().flat_map(|disk| &disk.guests).filter(|it| it.guest.contains(search)));
+            backups.sort_by_key(|backup| (Reverse(backup.made_at_millis), &backup.id));
+            backups.dedup();
+            let (page, pager) = paged(&backups, number, &path, query);
+            ((!page.is_empty()).then(|| guest_backups(cx, &repository, page)), pager)
+        } else {
+            let mut backups = Vec::from_iter(all.iter().filter(|backup| backup.volume.contains(search)));
+            backups.sort_by_key(|backup| Reverse(backup.made_at_millis));
+            let (page, pager) = paged(&backups, number, &path, query);
+            ((!page.is_empty()).then(|| volume_backups(cx, name, page)), pager)
         };
-        html! {
-            @if backups.is_empty() { (empty("No backups found", "Select Back up on the page of a volume, or create a schedule.")) }
-            @else { (table("Backups", &with_actions(&["Volume", "Content of", "Size", "Sent", "ID"]), rows)) (pager) }
-        }
+        html! { (rows.unwrap_or_else(|| empty("No backups found", "Select Back up on the page of a volume, or create a schedule for volumes or guests."))) (pager) }
     };
     let content = match cx.env.timeout(LIST_TIMEOUT, cx.client.list_backups(name)).await {
         Some(backups) => loaded(&backups, list),
         None => empty("Still listing", "The repository is slow to respond."),
     };
-    let form = html! { form.search method="get" action=(path) role="search" { input type="search" name="q" value=(search) placeholder="Volume" aria-label="Search backups"; } };
-    let tools = html! { span.grow.code.muted { (repository.place.unwrap_or_default()) } };
+    let form = html! {
+        (tabs("Kinds of backups", &[("Volumes", &path, !of_guests), ("Guests", &format!("{path}?of=guests"), of_guests)]))
+        form.search method="get" action=(path) role="search" {
+            input type="hidden" name="of" value=(view);
+            input type="search" name="q" value=(search) placeholder="Name" aria-label="Search backups";
+        }
+    };
+    let tools = html! { span.grow.code.muted { (repository.place.as_deref().unwrap_or_default()) } };
     Ok(Page { title: format!("Repository {name}"), tools, body: card("backups", "Backups", form, content) })
 }

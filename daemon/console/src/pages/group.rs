@@ -68,7 +68,11 @@ fn tools(cx: &Context, group: &ReplicationInfo) -> Markup {
 
 pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> {
     let group = &cx.client.show_group(name).await?;
-    let own = cx.status.problems.iter().filter(|it| sites::concerns(it) && [name, &group.peer].contains(&it.subject.as_str()));
+    let own = cx
+        .status
+        .problems
+        .iter()
+        .filter(|it| sites::concerns(it) && [name, &group.peer].contains(&it.subject.as_str()));
     let members = Vec::from_iter(cx.status.replication.iter().filter(|it| group.groups.contains(&it.name)));
     let body = html! {
         (problems::section(cx, own.collect()))
@@ -86,7 +90,8 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
 fn facts(cx: &Context, group: &ReplicationInfo) -> Markup {
     let [every, warning] = [group.every_seconds, group.warn_seconds].map(|time| exact_duration(time.into()));
     let kept = [(group.keep_days, "day"), (group.keep_months, "month"), (group.keep_years, "year")];
-    let kept = Vec::from_iter(kept.into_iter().filter(|(count, _)| *count > 0).map(|(count, unit)| counted(count, unit)));
+    let kept =
+        Vec::from_iter(kept.into_iter().filter(|(count, _)| *count > 0).map(|(count, unit)| counted(count, unit)));
     let volume = |name: &str, text: &str| html! { a href=(route!("/volumes/{}", name)) { (text) } };
     let held = cx.status.replication.iter().find(|it| it.name == group.name).and_then(|it| it.held_bytes);
     html! {

@@ -46,7 +46,7 @@ pub(super) fn list(cx: &Context) -> Page {
         (super::problems::section(cx, cx.status.problems.iter().filter(|it| codes.contains(&it.code)).collect()))
         (card("guests", "All guests", html! {}, guests))
     };
-    Page { title: "Guests".to_owned(), tools: html! {}, body }
+    Page { title: "Guests".to_owned(), tools: html! { a.button href="/backups" { "Restore from a repository" } }, body }
 }
 
 fn facts(guest: &GuestInfo) -> Markup {

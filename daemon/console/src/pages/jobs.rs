@@ -80,6 +80,7 @@ fn list(cx: &Context, jobs: &[&JobInfo]) -> Markup {
                     p { (words::bytes(done)) " of " (words::bytes(total)) @if let Some(left) = job.eta_seconds { ", " (in_words(left)) " left" } }
                 }
                 @if let Some(reason) = &job.waits_for { p { (words::sentence(reason)) } }
+                @for warning in &job.warnings { p { (words::sentence(warning)) } }
                 @if let Some(error) = &job.error { p { (words::sentence(&error.message)) " " @if let Some(next) = &error.next_step { (words::sentence(next)) } } }
             }
             td { (words::relative(job.created_millis, cx.now_millis)) p.muted.small { (job.created_by) } }

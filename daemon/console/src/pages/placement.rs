@@ -44,10 +44,8 @@ pub(super) async fn connection(cx: &Context, volume: &VolumeInfo, access: Option
     let has =
         |is_kind: fn(&Grantee) -> bool| access.is_some_and(|it| it.grants.iter().any(|grant| is_kind(&grant.grantee)));
     let is_open = access.is_some_and(|access| !access.restricted);
-    let (uses_tls, is_plain) = (
-        has(|it| matches!(it, Grantee::Client { .. })),
-        has(|it| matches!(it, Grantee::Network { .. })),
-    );
+    let (uses_tls, is_plain) =
+        (has(|it| matches!(it, Grantee::Client { .. })), has(|it| matches!(it, Grantee::Network { .. })));
     let render = |endpoints: &Vec<Endpoint>| {
         let uris = endpoints.iter().map(|Endpoint { host, port, export, .. }| {
             let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };

@@ -24,7 +24,11 @@ pub(super) async fn page(cx: &Context) -> Page {
         (card("peers", "Other sites", html! {}, loaded(&all, |all| peers(cx, all))))
         (card("groups", "Replication groups", groups::CREATE.unless(cx, obstacle, &[]), list(cx, &Vec::from_iter(&cx.status.replication), "/sites")))
     };
-    Page { title: "Sites".to_owned(), tools: html! { (sites::ACCEPT.button(cx, &[])) (sites::INVITE.primary(cx, &[])) }, body }
+    Page {
+        title: "Sites".to_owned(),
+        tools: html! { (sites::ACCEPT.button(cx, &[])) (sites::INVITE.primary(cx, &[])) },
+        body,
+    }
 }
 
 fn state(site: &SiteInfo) -> (Tone, &'static str) {
@@ -39,7 +43,10 @@ fn state(site: &SiteInfo) -> (Tone, &'static str) {
 
 fn peers(cx: &Context, all: &[SiteInfo]) -> Markup {
     if all.is_empty() {
-        return empty("No second site", "Another cluster can keep replicas of your guests. Invite it here, and accept the invitation in its console.");
+        return empty(
+            "No second site",
+            "Another cluster can keep replicas of your guests. Invite it here, and accept the invitation in its console.",
+        );
     }
     let rows = html! {
         @for site in all { tr data-key=(site.name) {

@@ -66,7 +66,10 @@ pub(super) async fn all_backups(cx: &Context, volume: &VolumeInfo) -> Backups {
 /// The names of the snapshots that belong to replication.
 pub(super) async fn recovery_points(cx: &Context, volume: &VolumeInfo) -> Vec<String> {
     let Some(group) = cx.group_of(&volume.name).filter(|_| cx.has_quorum) else { return Vec::new() };
-    cx.client.show_group(&group.name).await.map_or_default(|group| group.points.into_iter().map(|point| point.name).collect())
+    cx.client
+        .show_group(&group.name)
+        .await
+        .map_or_default(|group| group.points.into_iter().map(|point| point.name).collect())
 }
 
 /// A point on the timeline.
@@ -76,9 +79,18 @@ enum Point<'a> {
     Backup(&'a VolumeBackup, Option<&'a str>),
 }
 
-pub(super) fn timeline(cx: &Context, volume: &VolumeInfo, snapshots: &[SnapshotInfo], backups: &Backups, replicated: &[String]) -> Markup {
-    let mut points: Vec<(u64, Point<'_>)> =
-        snapshots.iter().rev().map(|one| (one.created_millis, Point::Snapshot(one, replicated.contains(&one.name)))).collect();
+pub(super) fn timeline(
+    cx: &Context,
+    volume: &VolumeInfo,
+    snapshots: &[SnapshotInfo],
+    backups: &Backups,
+    replicated: &[String],
+) -> Markup {
+    let mut points: Vec<(u64, Point<'_>)> = snapshots
+        .iter()
+        .rev()
+        .map(|one| (one.created_millis, Point::Snapshot(one, replicated.contains(&one.name))))
+        .collect();
     points.extend(backups.found.iter().map(|(one, from)| (one.made_at_millis, Point::Backup(one, from.as_deref()))));
     points.sort_by_key(|(at, _)| Reverse(*at));
     let (page, pager) = paged(&points, cx.fields.text("page"), &route!("/volumes/{}", volume.name), &[]);

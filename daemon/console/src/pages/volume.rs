@@ -90,7 +90,9 @@ fn replica(cx: &Context, volume: &VolumeInfo) -> Markup {
             p { strong { "This volume is a replica: only replication can change it, and guests cannot open it." } }
             p { "To use its data, test or promote " a href=(route!("/sites/{}", group.name)) { "group " (group.name) } ", or clone a recovery point." }
         },
-        None => html! { p { "This replica has left its group. It becomes an ordinary volume when its recovery points have expired." } },
+        None => {
+            html! { p { "This replica has left its group. It becomes an ordinary volume when its recovery points have expired." } }
+        }
     };
     html! { div #replica { (callout(Tone::Neutral, body)) } }
 }

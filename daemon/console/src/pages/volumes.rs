@@ -45,7 +45,13 @@ pub(super) fn list(cx: &Context) -> Page {
     let (needle, key, is_reversed) = (search.to_lowercase(), sort.trim_start_matches('-'), sort.starts_with('-'));
     let is_shown = |volume: &&VolumeInfo| {
         let state = states::volume(volume).1;
-        let texts = [volume.name.as_str(), &volume.pool, volume.policy.as_deref().unwrap_or_default(), state.as_str(), if volume.is_replica { states::REPLICA.1 } else { "" }];
+        let texts = [
+            volume.name.as_str(),
+            &volume.pool,
+            volume.policy.as_deref().unwrap_or_default(),
+            state.as_str(),
+            if volume.is_replica { states::REPLICA.1 } else { "" },
+        ];
         (node.is_empty() || volume.node.as_deref() == Some(node))
             && texts
                 .map(str::to_owned)

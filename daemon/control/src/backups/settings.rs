@@ -91,9 +91,7 @@ pub fn merge(
         .max(u32::from(rule.daily > 0 || rule.weekly > 0 || *periods != Periods::default()));
     let lacks_volumes = !has_selector && settings.volumes.is_empty();
     if lacks_volumes || lacks_place || (old.is_none() && request.every_seconds.is_none()) {
-        return invalid(
-            "a backup schedule needs volumes, a label or guests, a repository and an interval",
-        );
+        return invalid("a backup schedule needs volumes, a label or guests, a repository and an interval");
     }
     if settings.rule.every_seconds < EVERY_SECONDS_MIN {
         return invalid("the interval of a backup schedule must be at least one minute");

@@ -2,9 +2,9 @@
 
 use super::create::{Destination, print};
 use super::list::{GuestInfo, consistency};
+use super::observed;
 use super::place::Repository;
-use super::restore::{ForGuest, Origin, restore_all};
-use super::{observed, observer};
+use super::restore::{Origin, restoring};
 use crate::commands::image::unless_interrupted;
 use crate::commands::{Failure, Output, output, refused};
 use crate::signals::Signals;
@@ -14,15 +14,11 @@ use serde_json::json;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use xsan_api::FreezeMode;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{ClusterStatus, FreezeMode};
-use xsan_backup::{GuestBackup, GuestDisk};
 use xsan_backup_client::freeze::{self, FreezeRecord, Freezer};
-use xsan_backup_client::{
-    Backup, Catalog, Guest, GuestOptions, GuestRestore, GuestRestoreOptions, Restore, Store, StoredGuest,
-    back_up_guest, short_id,
-};
+use xsan_backup_client::{GuestOptions, GuestRestore, GuestRestoreOptions, back_up_guest, short_id};
 use xsan_env::os;
 
 /// A thaw can wait for the guest's disks, and so for the daemon, which restarts only after `thaw-abandoned` has ended.
@@ -167,113 +163,60 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
     Ok(())
 }
 
-async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Result<(), Failure> {
-    let (store, catalog) = args.from.repository.read(Some(client)).await?;
-    let (guest, mut status) = (catalog.guest_to_restore(&args.backup)?, client.status().await?);
-    let (id, backups) = (short_id(guest.id), disk_backups(&store, &catalog, guest)?);
-    if guest.name == args.backup {
+async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
+    let RestoreArgs { backup, name, xml, suffix, storage, mut from } = args;
+    let (store, catalog) = from.repository.read(Some(client)).await?;
+    let guest = catalog.guest_to_restore(&backup)?;
+    if guest.name == backup {
         catalog.check_newest(&store, guest.id).await?;
     }
-    let name = args.name.clone().unwrap_or_else(|| guest.name.clone());
-    let finished = if args.xml.is_none() { finish_defined(client, &status, &backups, &name).await? } else { None };
-    let (volumes, next) = match finished {
-        Some(volumes) => (volumes, format!("guest {name} is defined")),
-        None => {
-            // The names of the volumes that an interrupted restore has left are free for this one.
-            status.volumes.retain(|volume| backups.iter().all(|backup| Restore::progress_in(volume, backup).is_none()));
-            restore_guest(client, &status, &store, (guest, &backups), &mut args).await?
-        }
+    let options = GuestRestoreOptions {
+        name,
+        suffix,
+        storage,
+        is_definition_only: xml.is_some(),
+        ..GuestRestoreOptions::default()
     };
-    let (made, list) = (time_of(guest.made_at), volumes.join(", "));
+    let file = xml.as_deref().map(create_beside).transpose()?.zip(xml.as_deref());
+    let restored = restoring(client, &store, &from, async |restores, observer| {
+        let (volumes, mut new) = restores.fill_guest((&catalog, guest), &options, observer).await?;
+        if let Some(new) = &mut new {
+            define(client, new, file).await?;
+        }
+        Ok((volumes, new))
+    });
+    let ((volumes, new), name) = (restored.await?, options.name.as_ref().unwrap_or(&guest.name));
+    new.iter().flat_map(|new| &new.warnings).for_each(|warning| output::warning!("{warning}"));
+    let next = match (new, &xml) {
+        (None, _) => format!("guest {name} is defined"),
+        (Some(new), Some(path)) => {
+            format!("to create the guest, or replace its definition: {}", new.define_command(path))
+        }
+        (Some(new), None) => format!("guest {} is defined; to start it: {}", new.name, new.start_command()),
+    };
+    let (id, made, list) = (short_id(guest.id), time_of(guest.made_at), volumes.join(", "));
     let text = format!("backup {id} of guest {}, created {made}, restored to {list}\n{next}", guest.name);
-    let xml = args.xml.as_ref().map(|path| path.display().to_string());
+    let xml = xml.as_ref().map(|path| path.display().to_string());
     let value =
         json!({ "id": guest.id.to_string(), "guest": guest.name, "name": name, "volumes": volumes, "xml": xml });
     output::done(output, &value, &text);
     Ok(())
 }
 
-/// Completes a restore that was interrupted after its guest was defined, and returns the guest's volumes.
-async fn finish_defined(
+/// Defines the guest, or writes its definition to a file, which then gets the path.
+async fn define(
     client: &Client,
-    status: &ClusterStatus,
-    backups: &[&Backup],
-    name: &str,
-) -> Result<Option<Vec<String>>, Failure> {
-    let is_filled = |volume: &&_| backups.iter().any(|backup| Restore::progress_in(volume, backup) == Some(true));
-    let mut filled = Vec::from_iter(status.volumes.iter().filter(is_filled));
-    if filled.is_empty() {
-        return Ok(None);
-    }
-    let used = Guest::describe(status, name, false).await.map(|guest| guest.volumes).unwrap_or_default();
-    filled.retain(|volume| used.iter().any(|used| used.name == volume.name));
-    for volume in &filled {
-        xsan_virt::image::accept(client, volume).await?;
-    }
-    Ok((!filled.is_empty()).then(|| used.into_iter().map(|volume| volume.name).collect()))
-}
-
-/// Returns the new volumes, and what the user can do next.
-async fn restore_guest(
-    client: &Client,
-    status: &ClusterStatus,
-    store: &Store,
-    (guest, backups): (&GuestBackup, &[&Backup]),
-    RestoreArgs { name, xml, suffix, storage, from, .. }: &mut RestoreArgs,
-) -> Result<(Vec<String>, String), Failure> {
-    let options = GuestRestoreOptions {
-        name: name.take(),
-        suffix: suffix.take(),
-        storage: storage.take(),
-        is_definition_only: xml.is_some(),
-        ..GuestRestoreOptions::default()
+    new: &mut GuestRestore,
+    file: Option<(tempfile::NamedTempFile, &Path)>,
+) -> Result<(), Failure> {
+    let definition = new.definition(client).await?;
+    let Some((file, path)) = file else {
+        let defined = new.define(client, &definition).await;
+        return defined.map_err(|error| Failure::from(error).and(&after_refusal(new, &definition)));
     };
-    let stored = StoredGuest::read(store, guest, from.skip_damaged || xml.is_some(), &observer()).await?;
-    let mut new = GuestRestore::plan(status, &stored, &options).await?;
-    if from.new.pool.is_none() && from.new.policy.is_none() {
-        from.new.pool = new.pool()?;
-    }
-    let file = xml.as_deref().map(create_beside).transpose()?;
-    let mut distinct: Vec<(&Backup, String)> = Vec::new();
-    for (backup, volume) in backups.iter().zip(&new.volumes) {
-        // A volume can be attached twice. If two volumes get one name, the creation of the second fails.
-        if !distinct.iter().any(|(other, name)| other.id == backup.id && name == volume) {
-            distinct.push((backup, volume.clone()));
-        }
-    }
-    let kind = if new.is_copy { ForGuest::Copy } else { ForGuest::Same };
-    let define = async || {
-        let definition = new.definition(client).await?;
-        let Some((file, path)) = file.zip(xml.as_deref()) else {
-            let defined = new.define(client, &definition).await;
-            return defined.map_err(|error| Failure::from(error).and(&after_refusal(&new, &definition)));
-        };
-        let written = file.as_file().write_all(definition.as_bytes());
-        let written = written.and_then(|()| file.persist_noclobber(path).map(drop).map_err(|error| error.error));
-        written.map_err(Failure::io(format!("cannot write {}", path.display())))
-    };
-    restore_all(client, store, &distinct, from, Some(kind), define).await?;
-    new.warnings.iter().for_each(|warning| output::warning!("{warning}"));
-    let next = match xml {
-        Some(path) => format!("to create the guest, or replace its definition: {}", new.define_command(path)),
-        None => format!("guest {} is defined; to start it: {}", new.name, new.start_command()),
-    };
-    Ok((distinct.into_iter().map(|(_, volume)| volume).collect(), next))
-}
-
-/// The backup of each disk.
-fn disk_backups<'a>(store: &Store, catalog: &'a Catalog, guest: &GuestBackup) -> Result<Vec<&'a Backup>, Failure> {
-    let missing = |disk: &GuestDisk| {
-        let text =
-            format!("backup {} is incomplete: the backup of disk {} is missing", short_id(guest.id), disk.target);
-        let (list, restore) = (store.commands.list(), store.commands.restore("ID"));
-        refused(
-            "not_found",
-            text,
-            &format!("choose another backup from `{list}`, or restore the other disks with `{restore}`"),
-        )
-    };
-    guest.disks.iter().map(|disk| catalog.disk(disk).ok_or_else(|| missing(disk))).collect()
+    let written = file.as_file().write_all(definition.as_bytes());
+    let written = written.and_then(|()| file.persist_noclobber(path).map(drop).map_err(|error| error.error));
+    written.map_err(Failure::io(format!("cannot write {}", path.display())))
 }
 
 /// The advice for a definition that was refused. It saves the definition.

@@ -8,9 +8,7 @@ use crate::commands::{Failure, Output, output, sources, warnings};
 use clap::Args;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{ClusterStatus, CreateImport, SourceLocation};
-use xsan_backup_client::{Backup, Restore, Store, short_id};
-use xsan_virt::image::{self, Destination};
+use xsan_backup_client::{Observer, RestoreOptions, Restores, Store, short_id};
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
@@ -49,7 +47,11 @@ pub(super) async fn restore(client: &Client, mut args: RestoreArgs, output: Outp
     if backup.name == args.backup {
         catalog.check_newest(&store, backup.id).await?;
     }
-    restore_all(client, &store, &[(backup, args.volume.clone())], &args.from, None, async || Ok(())).await?;
+    let backups = [(backup, args.volume.clone())];
+    restoring(client, &store, &args.from, async |restores, observer| {
+        Ok(restores.fill(&backups, false, observer).await?)
+    })
+    .await?;
     let volume = warnings::find_and_warn(client, &args.volume).await?;
     let (id, of, made, uri) = (short_id(backup.id), &backup.name, time_of(backup.made_at), &volume.uri);
     let state = if volume.source.is_some() { "is ready, and is being restored" } else { "restored" };
@@ -58,98 +60,28 @@ pub(super) async fn restore(client: &Client, mut args: RestoreArgs, output: Outp
     Ok(())
 }
 
-/// The guest whose disks are restored.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ForGuest {
-    Same,
-    Copy,
-}
-
-/// Restores each backup to a new volume with the given name, and calls `define` before guests can use them. After a failure, the
-/// new volumes are deleted, unless they have all their data.
-pub(super) async fn restore_all(
+/// Runs a restore until it ends or is interrupted, and cleans up after a failure.
+pub(super) async fn restoring<T>(
     client: &Client,
     store: &Store,
-    backups: &[(&Backup, String)],
-    from: &Origin,
-    guest: Option<ForGuest>,
-    define: impl AsyncFnOnce() -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let replaces = guest == Some(ForGuest::Same);
-    let mut restores = Vec::new();
-    let mut result = async {
-        for (backup, name) in backups {
-            let new = Restore::with_policy(client, store, backup.id, from.new.clone().into()).await?;
-            // A volume that exists may be left by an interrupted restore.
-            restores.push(match from.instant && client.volume(name).await.is_err() {
-                true => import(client, store, (backup, name), from, new).await?,
-                false => Restore::create(client, backup, name, new).await?,
-            });
-        }
-        if !from.allow_plain {
-            refuse_plain_copies(&client.status().await?, backups)?;
-        }
-        unless_interrupted(observed(async |observer| {
-            Restore::fill(&mut restores, store, from.skip_damaged, replaces, observer).await?;
-            if guest.is_some() {
-                Restore::await_guest(&restores).await;
-            }
-            define().await?;
-            Ok(Restore::finish(&mut restores).await?)
-        }))
-        .await
-    }
-    .await;
-    for restore in restores {
-        if let Err(error) = result {
-            result = Err(error.and(&restore.undo().await));
-        }
-    }
-    result
-}
-
-/// Creates a volume that has the backup as its source.
-async fn import(
-    client: &Client,
-    store: &Store,
-    (backup, name): (&Backup, &str),
-    from: &Origin,
-    image::NewVolume { pool, policy }: image::NewVolume,
-) -> Result<Restore, Failure> {
-    let key_file = from.repository.key_file.as_deref().map(sources::absolute).transpose()?;
-    let source = SourceLocation::Backup { place: store.place.to_string(), key_file, id: backup.id.to_string() };
-    let mark = Destination::mark_for_backup(backup.id.0);
-    let (token, incomplete, allow_plain) = (mark.token, Some(mark), from.allow_plain);
-    let request = CreateImport {
-        name: name.to_owned(),
-        source,
-        size: None,
-        pool,
-        policy,
-        encrypt: false,
-        allow_plain,
-        incomplete,
+    Origin { repository, new, skip_damaged, instant, allow_plain }: &Origin,
+    work: impl AsyncFnOnce(&mut Restores<'_>, &Observer) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let key_file = repository.key_file.as_deref().filter(|_| *instant).map(sources::absolute).transpose()?;
+    let (new, skip_damaged, instant, allow_plain) = (new.clone().into(), *skip_damaged, *instant, *allow_plain);
+    let mut restores =
+        Restores::new(client, store, RestoreOptions { new, skip_damaged, instant, key_file, allow_plain });
+    let working = observed(async |observer| {
+        let value = work(&mut restores, observer).await?;
+        restores.finish().await?;
+        Ok(value)
+    });
+    let value = match unless_interrupted(working).await {
+        Ok(value) => value,
+        Err(error) => return Err(restores.undo().await.iter().fold(error, |error, outcome| error.and(outcome))),
     };
-    sources::create(client, &request).await?;
-    Ok(Restore::of_import(client, backup, name, token).await?)
-}
-
-/// Refuses to put the data of an encrypted volume into a plain one.
-fn refuse_plain_copies(status: &ClusterStatus, backups: &[(&Backup, String)]) -> Result<(), Failure> {
-    let is_encrypted = |name: &str| status.volume(name).ok().map(|volume| volume.encryption.is_on());
-    for (backup, name) in backups.iter().filter(|(_, name)| is_encrypted(name) == Some(false)) {
-        let original = &backup.name;
-        let was = match (backup.provenance.was_encrypted, is_encrypted(original).filter(|_| original != name)) {
-            (_, Some(true)) => "is",
-            (Some(true), _) => "was",
-            (Some(false), _) | (None, Some(false)) => continue,
-            // The backup is of an earlier release, and its volume is gone.
-            (None, None) => "may have been",
-        };
-        return Err(Failure::usage(
-            format!("volume {original} {was} encrypted, but the new volume {name} would not be"),
-            "choose a --pool or --policy that encrypts, or pass --allow-plain",
-        ));
+    for (name, job) in &restores.imports {
+        sources::warn(client, name, job).await?;
     }
-    Ok(())
+    Ok(value)
 }

@@ -123,7 +123,7 @@ pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) ->
             allow_plain: false,
             incomplete: None,
         };
-        let volume = sources::create(client, &request).await?;
+        let volume = sources::warn(client, &request.name, &client.import_volume(&request).await?).await?;
         let text =
             format!("volume {} is ready, and is being copied from {}: {}", volume.name, request.source, volume.uri);
         output::done(output, &volume, &text);
