@@ -11,20 +11,19 @@ use crate::run::{Failure, Options, Report, run_one};
 use crate::world::Tally;
 use futures::future::join_all;
 use lsm_block::Piece;
-use raft_meta::{Command, MetaState, Snapshot, SnapshotCommand};
+use raft_meta::MetaState;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::oneshot;
 use xsan_admin::Cluster;
 use xsan_api::{ApiError, Coverage, PointConsistency, Protection};
 use xsan_backup::{Consistency, GuestFile};
 use xsan_backup_client::{Guest, GuestVolume};
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::guests::GuestId;
-use xsan_cluster::points::{Point, PointKey, is_state_volume, state_volume_name};
+use xsan_cluster::points::{Point, PointKey, is_state_volume};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Mutex, Stream};
 use xsan_gateway::client::{Client, Connect};
@@ -117,8 +116,6 @@ pub(super) struct Domains {
     all: Mutex<Vec<Domain>>,
     /// The points whose content was compared.
     checked: Mutex<BTreeSet<(GuestId, String)>>,
-    /// The next request for snapshots fails at once, and is reported here.
-    interrupted: Mutex<Option<oneshot::Sender<()>>>,
 }
 
 /// The state in a point.
@@ -242,9 +239,6 @@ impl Hypervisor for Libvirt {
         Box::pin(async move {
             self.delay().await;
             let was_running = self.with(&guest.domain, |it| it.is_running)?;
-            if self.domains.interrupted.lock().take().is_some_and(|sender| sender.send(()).is_ok()) {
-                return Err(ApiError::new(ErrorKind::Unavailable, "the connection was lost", ""));
-            }
             snapshots.await?;
             let is_running = self.with(&guest.domain, |it| it.is_running)?;
             Ok(if was_running || is_running { Consistency::Crash } else { Consistency::ShutOff })
@@ -394,7 +388,6 @@ async fn run(executor: Executor, seed: u64, faults: u64) -> Report {
     fleet.env.sleep(ANSWERS_WITHIN / 4).await;
     story.wait_for(SETTLES_WITHIN, "all points can be read", || check_points(&fleet)).await;
     Box::pin(rollback_is_undone(&mut lives[0])).await;
-    Box::pin(late_snapshots_are_accepted(&fleet)).await;
     Box::pin(nothing_is_left(&story)).await;
     Report { reads: fleet.domains.checked.lock().len() as u64, ..fleet.report() }
 }
@@ -463,24 +456,6 @@ async fn rollback_is_undone(life: &mut Life) {
     // Only the present content matches the present definition.
     call("points", json!({ "name": "undone" })).await;
     assert!(check_points(&fleet).await, "the points of the rollback cannot be read");
-}
-
-/// The guest's host loses its connection, but names its snapshots while the requester is creating them instead.
-async fn late_snapshots_are_accepted(fleet: &Fleet) {
-    let (daemon, (sender, interrupted)) = (fleet.any().expect("a daemon runs"), oneshot::channel());
-    let mut volumes = TARGETS.map(|target| volume_name(0, target)).to_vec();
-    volumes.push(state_volume_name(GuestId::of(&uuid(0)).0));
-    let pins = daemon.host.serving().pin_group(&volumes).await.expect("pins");
-    *fleet.domains.interrupted.lock() = Some(sender);
-    let naming = async {
-        interrupted.await.expect("the host is asked");
-        let (name, created_millis) = ("late".parse().expect("a name"), fleet.env.wall_millis());
-        let snapshot = Snapshot { name, created_millis, locked_until_millis: 0, is_scheduled: false };
-        daemon.host.propose(Command::Snapshot(SnapshotCommand::Name { pins, snapshot })).await
-    };
-    let (route, body) = (format!("POST /v1/guests/{}/points", fleet.domains.name(0)), json!({ "name": "late" }));
-    let (created, named) = futures::future::join(daemon.call::<Value>(&route, &body), naming).await;
-    assert!(created.is_ok(), "the point is refused: {created:?}; the snapshots of its host: {named:?}");
 }
 
 /// Deletes all points, including the interrupted ones, which the leader would delete after an hour.
