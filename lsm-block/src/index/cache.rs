@@ -13,7 +13,7 @@ use super::format::{Location, Page, ZEROES};
 use super::hash::FixedState;
 use super::packed::Packed;
 use hashbrown::HashMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -29,8 +29,10 @@ const BYTES_PER_GHOST: usize = 8 << 10;
 const GHOST_BYTES: usize = 96;
 /// The clock of resident entries advances once in this many evictions, so that unused ones leave eventually.
 const EVICTIONS_PER_AGING: usize = 32;
-/// A [`Loan`] is returned without a pause, so it is small. Further pages stay until they are displaced.
+/// A [`Loan`] is returned without a pause, so it is small. Older pages stay until they are displaced.
 const LOAN_PAGES_MAX: usize = 4096;
+/// Every open volume has a loan for its segments, which the memory budget does not count.
+const SEGMENT_LOAN_PAGES_MAX: usize = 512;
 
 /// A page as pointers name it. Its place alone is not enough: an owner may have built a page that was never registered,
 /// and its successor assigns the same number.
@@ -55,6 +57,8 @@ enum Kind {
     Map,
     Tags,
 }
+
+const INDEX_KINDS: &[Kind] = &[Kind::Page, Kind::Summary];
 
 type Key = (Kind, PageKey);
 
@@ -311,9 +315,12 @@ impl PageCache {
 
     /// Evicts a page and its summary.
     pub(super) fn remove(&self, key: PageKey) {
+        self.remove_as(INDEX_KINDS, key);
+    }
+
+    fn remove_as(&self, kinds: &[Kind], key: PageKey) {
         let mut entries = self.shard(&key).write();
-        entries.remove(&(Kind::Page, key));
-        entries.remove(&(Kind::Summary, key));
+        kinds.iter().for_each(|kind| entries.remove(&(*kind, key)));
     }
 
     /// The blocks that a leaf has entries for: its columns up to [`ZEROES`].
@@ -362,28 +369,52 @@ impl PageCache {
     }
 }
 
-/// The pages that were loaded for a snapshot. They are evicted when it is dropped, because no checkpoint may ever replace them.
-pub(super) struct Loan {
+/// Pages that no checkpoint may ever replace: those of a snapshot's index, or the maps, tables and tags that one reader of
+/// segments has loaded. They are evicted when it is dropped.
+pub(crate) struct Loan {
     cache: Arc<PageCache>,
-    keys: Mutex<Vec<PageKey>>,
+    kinds: &'static [Kind],
+    pages_max: usize,
+    keys: Mutex<VecDeque<PageKey>>,
 }
 
 impl Loan {
     pub fn new(cache: &Arc<PageCache>) -> Arc<Self> {
-        Arc::new(Self { cache: Arc::clone(cache), keys: Mutex::default() })
+        Self::of(cache, INDEX_KINDS, LOAN_PAGES_MAX)
+    }
+
+    pub fn for_segments(cache: &Arc<PageCache>) -> Arc<Self> {
+        Self::of(cache, &[Kind::Table, Kind::Map, Kind::Tags], SEGMENT_LOAN_PAGES_MAX)
+    }
+
+    fn of(cache: &Arc<PageCache>, kinds: &'static [Kind], pages_max: usize) -> Arc<Self> {
+        Arc::new(Self { cache: Arc::clone(cache), kinds, pages_max, keys: Mutex::default() })
     }
 
     pub fn add(&self, key: PageKey) {
         let mut keys = self.keys.lock().expect("loan lock");
-        if keys.len() < LOAN_PAGES_MAX {
-            keys.push(key);
+        if keys.len() == self.pages_max {
+            keys.pop_front();
         }
+        keys.push_back(key);
+    }
+
+    /// Evicts the pages of segments that are deleted.
+    pub fn forget(&self, segments: &[SegmentName]) {
+        let deleted = BTreeSet::from_iter(segments.iter().map(|name| (name.volume, name.number)));
+        self.keys.lock().expect("loan lock").retain(|key| {
+            let is_deleted = deleted.contains(&(key.at.volume, key.at.number));
+            if is_deleted {
+                self.cache.remove_as(self.kinds, *key);
+            }
+            !is_deleted
+        });
     }
 }
 
 impl Drop for Loan {
     fn drop(&mut self) {
-        self.keys.get_mut().into_iter().flatten().for_each(|key| self.cache.remove(*key));
+        self.keys.get_mut().into_iter().flatten().for_each(|key| self.cache.remove_as(self.kinds, *key));
     }
 }
 

@@ -53,7 +53,7 @@ mod usage;
 mod writer;
 
 pub use cache::PageCache;
-pub(crate) use cache::PageKey;
+pub(crate) use cache::{Loan, PageKey};
 pub use changes::ChangedRun;
 pub use cold::Cold;
 pub use entry::{
@@ -77,7 +77,6 @@ pub use unwanted::Elsewhere;
 
 use crate::segment::tags::Protection;
 use crate::store::SegmentStore;
-use cache::Loan;
 use checkpoint::Built;
 use damage::Damage;
 pub(crate) use delta::Delta;

@@ -178,6 +178,26 @@ fn twenty_four_snapshots_cost_at_most_1_3_times_their_blocks() {
 }
 
 #[test]
+fn the_maps_of_deleted_packs_leave_the_cache() {
+    in_jumping_time(async |env| {
+        let (mut world, mut cached) = (World::new(&env, 1, Policy::default()).await, Vec::new());
+        for _ in 0..2 {
+            for _ in 0..30 {
+                world.overwrite(160, 0).await;
+                let pin = world.pin().await;
+                world.snapshot(pin).await.read(0, SIZE).await.expect("a snapshot is read");
+                if world.pins.len() > 2 {
+                    world.unpin(0).await;
+                }
+                world.settle().await;
+            }
+            cached.push(world.rig.cache.bytes());
+        }
+        assert!(cached[1] < cached[0] + (48 << 10) && cached[1] < 512 << 10, "{cached:?}");
+    });
+}
+
+#[test]
 fn the_runs_of_a_large_index_hide_little_of_what_snapshots_no_longer_need() {
     // Runs reach the base only when they are large, as in a volume of terabytes.
     let large = Policy { rewrite_bytes_free: 0, rewrite_factor: 0, ..Policy::default() };

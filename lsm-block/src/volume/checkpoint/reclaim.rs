@@ -65,6 +65,7 @@ impl Reclaimer {
             }
             if !names.is_empty() {
                 count(&cx.shared.counters.freed_segments, names.len() as u64);
+                cx.shared.reader.decompressor.loan.forget(&names);
                 // A late, repeated or lost delete is harmless (P7).
                 cx.push(cx.shared.store.delete(names).map(|_| Event::Clean(CleanEvent::Deleted)));
             }

@@ -1,6 +1,6 @@
 //! Compresses segments before they are sealed, and decompresses the blocks that are read from them (docs/design/index.md#compression).
 
-use crate::index::{POSITIONS_MAX, Packed, PageCache, PageKey};
+use crate::index::{Loan, POSITIONS_MAX, Packed, PageCache, PageKey};
 use crate::segment::compressed::{self, CompressedError, Saving, TABLE_BLOCKS, Table, page_crc};
 use crate::store::{Check, SegmentRead, SegmentStore, StoreError, StoreResult};
 use crate::volume::VolumeConfig;
@@ -35,13 +35,15 @@ pub async fn compress(
 pub struct Decompressor {
     store: Arc<dyn SegmentStore>,
     cache: Arc<PageCache>,
+    /// What it and its owner have cached of segments.
+    pub(crate) loan: Arc<Loan>,
     buffers: BufPool,
 }
 
 impl Decompressor {
     pub fn new(config: &VolumeConfig) -> Arc<Self> {
         let (store, cache) = (Arc::clone(&config.store), Arc::clone(&config.cache));
-        Arc::new(Self { store, cache, buffers: config.buffers.clone() })
+        Arc::new(Self { store, loan: Loan::for_segments(&cache), cache, buffers: config.buffers.clone() })
     }
 
     /// As [`SegmentStore::read`], of whole blocks. Offset, length and check are those of the plain segment.
@@ -96,6 +98,7 @@ impl Decompressor {
         }
         let page = self.pages(read, number..number + 1).await?;
         let table = pack_table(&page, number).map_err(|error| refusal(read, error))?;
+        self.loan.add(key);
         Ok(self.cache.insert_table(key, table))
     }
 

@@ -129,7 +129,8 @@ impl SegmentReader {
 
     fn new(config: &VolumeConfig, owned: Option<VolumeId>, losses: Losses) -> Self {
         let (lists, confirmed, requests, refreshed) = Default::default();
-        let (decompressor, tag_pages) = (Decompressor::new(config), TagPages::new(&config.cache));
+        let decompressor = Decompressor::new(config);
+        let tag_pages = TagPages::new(&config.cache, &decompressor.loan);
         Self { config: config.clone(), decompressor, tag_pages, owned, losses, lists, confirmed, requests, refreshed }
     }
 
@@ -290,7 +291,9 @@ impl SegmentReader {
             Some(page) => page,
             None => {
                 let read = self.read_stored(listed, at, Blocks { position, crcs: vec![crc], wanted_by, is_thorough });
-                cache.insert_maps(key, &read.await?)
+                let page = read.await?;
+                self.decompressor.loan.add(key);
+                cache.insert_maps(key, &page)
             }
         };
         match decode_maps(&page, |number| number == at.name.number).map(|mut maps| maps.pop()) {

@@ -1,6 +1,6 @@
 //! Reads the tags of encrypted blocks from the pages of a footer (docs/design/security.md#encryption).
 
-use crate::index::{POSITIONS_MAX, PageCache, PageKey};
+use crate::index::{Loan, POSITIONS_MAX, PageCache, PageKey};
 use crate::segment::compressed::page_crc;
 use crate::segment::tags::{BlockTag, PAGE_TAGS, tags_on_page};
 use crate::store::{StoreError, StoreResult};
@@ -22,13 +22,14 @@ fn key(segment: SegmentName, position: u32) -> PageKey {
 /// The pages that one reader has cached, or is reading.
 pub struct TagPages {
     cache: Arc<PageCache>,
+    loan: Arc<Loan>,
     /// Concurrent reads and the runs of a fragmented one mostly miss the same pages.
     reading: Mutex<Vec<(Wanted, WeakShared<StoreResult<Buf>>)>>,
 }
 
 impl TagPages {
-    pub fn new(cache: &Arc<PageCache>) -> Self {
-        Self { cache: Arc::clone(cache), reading: Mutex::default() }
+    pub(crate) fn new(cache: &Arc<PageCache>, loan: &Arc<Loan>) -> Self {
+        Self { cache: Arc::clone(cache), loan: Arc::clone(loan), reading: Mutex::default() }
     }
 
     /// The tags of positions of a segment that has some. `read` begins to read blocks by their first position and checksums.
@@ -53,7 +54,10 @@ impl TagPages {
             let bytes = self.join_read((segment, missing.clone(), uses_cache, is_thorough), read).await?;
             for (position, page) in missing.zip(bytes.chunks(BLOCK_BYTES as usize)) {
                 pages.push(match uses_cache {
-                    true => cached(position).unwrap_or_else(|| self.cache.insert_tags(key(segment, position), page)),
+                    true => cached(position).unwrap_or_else(|| {
+                        self.loan.add(key(segment, position));
+                        self.cache.insert_tags(key(segment, position), page)
+                    }),
                     false => Arc::new(page.to_vec()),
                 });
             }
