@@ -212,7 +212,7 @@ pub struct RecoveryPoint {
     pub age_seconds: u64,
     /// Its volumes.
     pub volumes: Vec<String>,
-    /// The volumes of the group that it lacks, because they did not fit into the pool of the replica.
+    /// The volumes of the group that it lacks, because they could not be sent or received.
     pub omitted: Vec<String>,
     /// Its volumes that may have outdated blocks.
     pub suspect: Vec<String>,

@@ -19,7 +19,7 @@ impl AllGuests {
         }
     }
 
-    /// The guests that it selects and that no group has. One whose volumes are all in other groups needs none.
+    /// The guests that it selects and that no group has. One whose volumes are all in other groups cannot get one.
     pub fn waiting(&self, view: &MetaState) -> Vec<(GuestId, GuestRecord)> {
         let guest_of = |(_, group): (&str, Group)| Some(group.guest(view)?.0);
         let mut guests = Vec::from_iter(GuestRecord::all_but(view, &self.excluded));

@@ -1,10 +1,11 @@
 //! What the replica of a group has, according to the metadata of its primary. Pure.
 
-use crate::records::{AllGuests, Group, Named, Peer, Selection};
+use crate::limits::{is_free, why_taken};
+use crate::records::{AllGuests, Group, Named, Peer, Selection, volume_name};
 use raft_meta::MetaState;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::PointKind;
-use xsan_cluster::guests::GuestId;
+use xsan_cluster::guests::{GuestId, GuestRecord};
 use xsan_cluster::points::{Doubt, Evidence, Point, is_state_volume};
 use xsan_types::VolumeId;
 
@@ -54,13 +55,23 @@ pub fn evidence(view: &MetaState, now_millis: u64) -> Vec<Evidence> {
         let age = point.as_ref().map(|point| now_millis.saturating_sub(point.created_millis) / 1000);
         let late = age.filter(|age| *age > group.settings.warn_after_seconds().into());
         let late_seconds = late.map(|age| age.saturating_sub(group.settings.every_seconds.into()));
-        let is_working = late.is_none() && group.fault.is_none();
+        let is_working = late.is_none() && group.fault.is_none() && group.seen.iter().all(|it| it.fault.is_none());
         all.push(Evidence { guest, volumes, point, late_seconds, is_working, ..of_plan(name, &group.peer) });
     }
+    let grouped = BTreeSet::from_iter(all.iter().filter_map(|it| it.guest));
     for (name, plan) in AllGuests::all(view) {
-        all.extend(
-            plan.waiting(view).into_iter().map(|(id, _)| Evidence { guest: Some(id), ..of_plan(name, &plan.peer) }),
-        );
+        for (id, guest) in GuestRecord::all_but(view, &plan.excluded).filter(|(id, _)| !grouped.contains(id)) {
+            let mut volumes = guest.parts.volumes(view);
+            let point = match volumes.find(|it| view.replicated(*it).is_some()) {
+                _ if guest.parts.volumes(view).any(|it| is_free(view, "", it)) => None,
+                Some(taken) if !view.is_replica(taken) => {
+                    let why = why_taken(view, taken, volume_name(view, taken).unwrap_or_default());
+                    Some(Point { doubt: Some(Doubt::Unreadable(why)), ..Point::default() })
+                }
+                _ => continue,
+            };
+            all.push(Evidence { guest: Some(id), point, ..of_plan(name, &plan.peer) });
+        }
     }
     all
 }

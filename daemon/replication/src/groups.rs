@@ -190,7 +190,7 @@ pub async fn prepare_demotion(site: &Site, name: &str, accepts_loss: bool) -> Re
     }
     let received = group.point(group.common).filter(|it| it.received_millis.is_some() && group.awaits_guest(&view));
     if let Some(point) = received
-        && selected.equal(site, &view, point).await?
+        && selected.equal(site, &view, point).await
     {
         // The other site gets back what it has sent.
         selected.description.omissions.clear();

@@ -29,3 +29,11 @@ pub(crate) fn check_new(view: &MetaState, name: &str, peer: &str) -> Result<()> 
 pub(crate) fn is_free(view: &MetaState, name: &str, volume: VolumeId) -> bool {
     view.replicated(volume).map_or(view.incomplete(volume).is_none(), |it| it.group == name)
 }
+
+/// Why the group of a guest lacks a volume that is not free, and the remedy.
+pub(crate) fn why_taken(view: &MetaState, volume: VolumeId, name: &str) -> String {
+    view.replicated(volume).map_or_else(
+        || format!("volume {name} is incomplete"),
+        |it| format!("volume {name} is already in group {} (give the guest a clone, or back it up)", it.group),
+    )
+}

@@ -50,6 +50,11 @@ impl Marks {
         self.flaws.get(&point).and_then(|flaws| flaws.get(&key)).cloned().unwrap_or_default()
     }
 
+    /// Whether the rounds of a replica omit a volume.
+    pub fn omits(&self, key: Key) -> bool {
+        self.omitted.contains_key(&key) || self.refused.contains_key(&key)
+    }
+
     /// Why a point lacks something of its guest.
     pub fn omissions(&self, point: PointId) -> Vec<String> {
         self.descriptions.get(&point).map_or_default(|it| it.omissions.clone())
@@ -94,9 +99,7 @@ impl Group {
             volumes: pins.keys().copied().collect(),
             suspect: marks.keys(*id, |flaw| flaw.is_suspect).collect(),
             is_damaged: marks.is_damaged(*id),
-            wants_point: marks
-                .keys(*id, |it| it.is_damaged || it.is_omitted)
-                .any(|it| !marks.omitted.contains_key(&it)),
+            wants_point: marks.keys(*id, |it| it.is_damaged || it.is_omitted).any(|it| !marks.omits(it)),
         };
         (view.version() >= GUESTS_SINCE).then(|| self.intact_points(view).last().map_or_default(of))
     }
@@ -133,7 +136,7 @@ impl Group {
             .retain(|id, it| (known.contains(&Some(*id)) || is_received(*id)) && *it != Description::default());
         match self.role.is_replica() {
             true => Marks { report: None, released: None, lost: [].into(), former_starts: None, ..marks },
-            false => marks,
+            false => Marks { refused: [].into(), ..marks },
         }
     }
 }

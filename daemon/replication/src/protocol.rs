@@ -129,6 +129,9 @@ pub(crate) struct OfferedVolume {
     pub has_base: bool,
     #[serde(default)]
     pub is_suspect: bool,
+    /// The point lacks it, because the primary could not open it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_omitted: bool,
     pub is_encrypted: bool,
     /// Its settings. Release 0.3.0 does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]

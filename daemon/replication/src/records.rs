@@ -262,6 +262,8 @@ pub(crate) struct Marks {
     pub half_written: BTreeMap<Key, u64>,
     /// The members that rounds leave out, each with the bytes that did not suffice for it.
     pub omitted: BTreeMap<Key, u64>,
+    /// The volumes of the last offer that a replica cannot receive, each with its name and the cause.
+    pub refused: BTreeMap<Key, (String, Fault)>,
     pub alarms: BTreeMap<Key, Alarm>,
     /// The replica's last one.
     pub report: Option<Report>,
@@ -428,7 +430,8 @@ impl Group {
 
     /// The names of the members with these keys.
     pub fn names(&self, view: &MetaState, keys: impl IntoIterator<Item = Key>) -> Vec<String> {
-        let name = |key| Some(volume_name(view, self.members.get(&key)?.volume)?.to_owned());
+        let own = |key| Some(volume_name(view, self.members.get(&key)?.volume)?.to_owned());
+        let name = |key| own(key).or_else(|| Some(self.marks.refused.get(&key)?.0.clone()));
         let mut names: Vec<_> = keys.into_iter().filter_map(name).collect();
         names.sort();
         names.dedup();

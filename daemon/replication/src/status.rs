@@ -101,8 +101,13 @@ pub(crate) fn flaw(view: &MetaState, group: &Group) -> Option<Fault> {
             format!("the replica of {names} is damaged, so the newest recovery point may not be readable"),
             "check the disks of the replica; the primary sends the damaged blocks again by itself".to_owned(),
         )
-    } else if let Some(names) = named(with(|it| it.is_omitted).chain(marks.omitted.keys().copied()).collect()) {
+    } else if let Some(names) = named(marks.omitted.keys().copied().collect()) {
         (format!("the pool of the replica is too full for {names}, which new recovery points lack"), make_space())
+    } else if let Some((_, Fault { message, next_step, .. })) = marks.refused.values().next() {
+        let names = names(&Vec::from_iter(marks.refused.values().map(|(name, _)| name.as_str())));
+        (format!("new recovery points lack {names}: {message}"), next_step.clone().unwrap_or_default())
+    } else if let Some(names) = named(with(|it| it.is_omitted).collect()) {
+        (format!("the newest recovery point lacks {names}"), "wait for the next one".to_owned())
     } else {
         let names = named(with(|it| it.is_suspect).collect())?;
         (

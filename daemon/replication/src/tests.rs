@@ -93,6 +93,7 @@ fn records_keep_their_bytes() {
         flaws: [(2, [(7, Flaw { is_suspect: true, spans: vec![1..2, 4..6], ..Flaw::default() })].into())].into(),
         half_written: [(7, 3)].into(),
         omitted: [(8, 4)].into(),
+        refused: [(6, ("v".into(), Fault { message: "m".into(), next_step: None, is_lasting: true }))].into(),
         alarms: [(7, Alarm { found_millis: 5, lost_segments: 6, cursor: Some(0) })].into(),
         report: Some(Report { point: Some(2), volumes: [7].into(), is_damaged: true, ..Report::default() }),
         released: Some(point(2, None)),
@@ -105,8 +106,15 @@ fn records_keep_their_bytes() {
         former_starts: Some(4),
         periods: raft_meta::Periods { monthly: 3, yearly: 2 },
     };
-    let expected =
-        ["010201070001000201020406", "010703", "010804", "010705060100", "0101020107000100", "0102060001070809"];
+    let expected = [
+        "010201070001000201020406",
+        "010703",
+        "010804",
+        "01060176016d0001",
+        "010705060100",
+        "0101020107000100",
+        "0102060001070809",
+    ];
     let of_guests = ["01020109010001016f", "0107040176", "0104", "0302"];
     assert_eq!(hex(&marks), expected.concat() + &of_guests.concat());
     assert_eq!(hex(&Group { marks, ..group.clone() }), hex(&group), "release 0.3.0 reads this record");

@@ -48,8 +48,11 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    fn new(options: &[&str]) -> Self {
-        let mut cluster = Cluster::new(&[&["--device-size", "2GiB"], options].concat());
+    fn cluster(options: &[&str]) -> Cluster {
+        Cluster::new(&[&["--device-size", "2GiB"], options].concat())
+    }
+
+    fn new(mut cluster: Cluster) -> Self {
         let root = cluster.dir().with_extension("root");
         let path = format!("{}:{}", root.display(), std::env::var("PATH").unwrap_or_default());
         let environment = [("PATH", path), ("XSAN_HYPERVISOR_ROOT", root.display().to_string())];
@@ -65,7 +68,12 @@ impl Site {
 
     /// `options` are those of `xsan dev`.
     pub fn with_libvirt_in(options: &[&str]) -> Self {
-        let site = Self::new(options);
+        Self::with_libvirt_on(Self::cluster(options))
+    }
+
+    /// Starts the cluster.
+    pub fn with_libvirt_on(cluster: Cluster) -> Self {
+        let site = Self::new(cluster);
         site.write("virsh", VIRSH);
         std::fs::set_permissions(site.root.join("virsh"), PermissionsExt::from_mode(0o755)).expect("a program");
         site
@@ -255,7 +263,7 @@ fn only_an_encrypted_repository_has_the_password_of_a_console_and_no_restore_ope
 
 #[test]
 fn the_tpm_of_proxmox_needs_consent_as_a_bare_volume_and_stops_no_other_volume_of_a_schedule() {
-    let site = Site::new(&[]);
+    let site = Site::new(Site::cluster(&[]));
     for (volume, size) in [("t.vm-100-disk-0", "8MiB"), ("t.vm-100-disk-1", "4MiB"), ("t.vm-100-cloudinit", "4MiB")] {
         site.cluster.create_volume(volume, size);
     }
@@ -281,7 +289,7 @@ fn the_tpm_of_proxmox_needs_consent_as_a_bare_volume_and_stops_no_other_volume_o
 
 #[test]
 fn no_volume_is_mapped_where_lvm_would_find_the_volume_groups_of_guests() {
-    let site = Site::new(&[]);
+    let site = Site::new(Site::cluster(&[]));
     site.write("lvmconfig", "#!/bin/sh\necho 'global_filter=\"a|.*|\"'\n");
     std::fs::set_permissions(site.root.join("lvmconfig"), PermissionsExt::from_mode(0o755)).expect("a program");
     assert_eq!(site.run("volume map missing").code, 2);
@@ -320,7 +328,7 @@ fn serve(socket: PathBuf, log: Arc<Mutex<Vec<String>>>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_guests_of_proxmox_are_backed_up_and_restored_under_a_new_number() {
-    let (site, data, log) = (Site::new(&[]), noise(MIB), Arc::default());
+    let (site, data, log) = (Site::new(Site::cluster(&[])), noise(MIB), Arc::default());
     let admin = site.cluster.home().join("admin.sock");
     site.write("etc/pve/storage.cfg", format!("xsan: tank\n\txsan-prefix t\n\txsan-socket {}\n", admin.display()));
     site.write("etc/pve/priv/storage/tank.xsan-owner", "0123456789abcdef0123456789abcdef\n");

@@ -82,6 +82,8 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     ok(&east, "replication create db --to west --label app=db --every 1s");
     west.wait_for_problem(1, "REPLICATION_FAILED", &["another volume named log"]);
     east.wait_for_problem(1, "REPLICATION_FAILED", &["another volume named log"]);
+    arrives(&west, "data", "read -P 1 0 2M");
+    assert_eq!(ok(&west, "replication show db")["points"][0]["omitted"], json!(["log"]));
     ok(&west, "volume rename log other");
     let first = arrives(&west, "log", "read -P 1 0 2M");
     assert!(io(&west, "log", "write 0 4k").is_err_and(|text| text.contains("not its primary")));
@@ -92,11 +94,11 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     refused(&west, "replication promote db", "still the primary");
 
     // An unchanged group stays young without a new point.
-    let created = ok(&west, "replication show db")["points"][0]["millis"].as_u64().expect("a time");
+    let created = ok(&west, "replication show db")["points"][1]["millis"].as_u64().expect("a time");
     let is_later = || SystemTime::now() > UNIX_EPOCH + Duration::from_millis(created + 6000);
-    for site in [&west, &east] {
+    for (site, points) in [(&west, 2), (&east, 1)] {
         let group = group_until(site, "a later round", |it| is_later() && it["age_seconds"].as_u64() <= Some(3));
-        assert!(group["points"][0].is_object() && group["points"][1].is_null(), "{group}");
+        assert_eq!(group["points"].as_array().map(Vec::len), Some(points), "{group}");
     }
 
     ok(&east, "volume create extra --size 4MiB --label app=db");

@@ -90,7 +90,9 @@ pub(super) fn coverage(
     let severity = (!gaps.is_empty()).then_some(if is_passing { Severity::Info } else { Severity::Warning });
     // What the administrator has excluded is missing too, but is no problem.
     let gaps = gaps.into_iter().map(|gap| gap.text).chain(guest.parts.exclusions.iter().cloned()).collect();
-    (Coverage { kind, plan, place, protection, point_millis: point.map(|it| it.created_millis), gaps }, severity)
+    // A plan that can never have the guest gives only its reason.
+    let point_millis = point.map(|it| it.created_millis).filter(|millis| *millis > 0);
+    (Coverage { kind, plan, place, protection, point_millis, gaps }, severity)
 }
 
 fn title(coverage: &Coverage) -> String {

@@ -1,6 +1,6 @@
 //! The volumes that a group has now (docs/design/replication.md#members).
 
-use crate::limits::is_free;
+use crate::limits::{is_free, why_taken};
 use crate::protocol::sanitized;
 use crate::records::Description;
 use crate::records::{
@@ -124,11 +124,7 @@ impl Selected {
             return invalid(text, "replicate its volumes instead");
         }
         let (free, taken): (Vec<_>, Vec<_>) = guest.volumes.iter().partition(|disk| is_free(view, group, disk.id));
-        let owner = |volume| {
-            view.replicated(volume)
-                .map_or("is incomplete".to_owned(), |it| format!("is in replication group {}", it.group))
-        };
-        let omissions = taken.iter().map(|disk| format!("volume {} {}", disk.name, owner(disk.id))).collect();
+        let omissions = taken.iter().map(|disk| why_taken(view, disk.id, &disk.name)).collect();
         let description = Description { guest: Some(found.id), omissions, ..Description::default() };
         let (volumes, skipped) = (free.iter().map(|disk| disk.id).collect(), guest.skipped.clone());
         Ok(Self { volumes, description, skipped, found: Some(found), ..Self::default() })
@@ -193,15 +189,15 @@ impl Selected {
     }
 
     /// Whether they are known to have the content of a point.
-    pub(crate) async fn equal(&self, site: &Site, view: &MetaState, point: &Point) -> Result<bool> {
+    pub(crate) async fn equal(&self, site: &Site, view: &MetaState, point: &Point) -> bool {
         if !point.is_intact(view) || self.volumes != point.pins.values().map(|pin| pin.volume).collect() {
-            return Ok(false);
+            return false;
         }
         let snapshot = point.name(view);
         let names = self.volumes.iter().filter_map(|volume| volume_name(view, *volume));
         let answers = try_join_all(names.map(|name| site.serving.is_unchanged(name, &snapshot)).collect::<Vec<_>>());
-        let answers = site.member().env.timeout(COMPARE_FOR, answers).await.transpose()?;
-        Ok(answers.is_some_and(|answers| answers.into_iter().all(|is_unchanged| is_unchanged)))
+        let answers = site.member().env.timeout(COMPARE_FOR, answers).await.and_then(Result::ok);
+        answers.is_some_and(|answers| answers.into_iter().all(|is_unchanged| is_unchanged))
     }
 
     /// Makes them the members of the group `name`.

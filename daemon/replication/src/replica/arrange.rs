@@ -11,10 +11,11 @@ use lsm_block::volume::SIZE_MAX;
 use raft_meta::options::{ENCRYPT, SPACE_RESERVATION, Target};
 use raft_meta::replicated::Replicated;
 use raft_meta::{Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Transaction};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use xsan_access::copies::{Audience, note_primary};
 use xsan_access::defaults::{self, Content};
-use xsan_api::{VolumeTraits, command};
+use xsan_api::{ApiError, VolumeTraits, command};
+use xsan_cluster::ClusterError;
 use xsan_cluster::points::{StateKey, state_volume_name};
 use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId};
 
@@ -93,23 +94,48 @@ pub(super) fn restore_names(view: &MetaState, group: &Group, point: &Point, batc
 }
 
 impl Runner {
-    /// Creates and renames volumes, and encrypts and restricts them before they get any data.
+    /// Prepares the volumes of an offer. One that cannot be prepared is omitted, so that the others stay current.
     pub(super) async fn arrange(&self, offer: &Offer) -> Result<()> {
+        let mut refused = BTreeMap::new();
         for offered in &offer.volumes {
-            let (view, group) = (self.site.member().view(), self.group()?);
-            let volume = group.members.get(&offered.key).map(|member| member.volume);
-            let must_encrypt = offered.is_encrypted && !volume.is_some_and(|volume| view.encrypts(volume));
-            if must_encrypt && let Err(error) = self.site.serving.keys().enable().await {
-                let message = format!("volume {} is encrypted, but this site cannot encrypt it: {error}", offered.name);
-                return Err(refused(error.kind(), message, error.next_step().unwrap_or_default()));
+            let Err(error) = self.arrange_one(offered).await.map_err(ApiError::from) else { continue };
+            let is_disk = |it: &&OfferedVolume| it.key != offered.key && it.state_key.is_none();
+            let has_others = offer.volumes.iter().filter(is_disk).any(|it| !refused.contains_key(&it.key));
+            // Release 0.3.0 would take the point for a complete one.
+            if error.retry || !offer.can_compare || !has_others {
+                return Err(error.into());
             }
-            let must_restrict = volume.is_some_and(|volume| restriction(&view, offered, volume).is_some());
-            if must_encrypt
-                || must_restrict
-                || volume.and_then(|volume| volume_name(&view, volume)) != Some(&offered.name)
-            {
-                self.update(|view, group, batch| self.provide(view, group, batch, offered)).await?;
-            }
+            refused.insert(offered.key, (offered.name.clone(), ClusterError::from(error).into()));
+        }
+        if refused != self.group()?.marks.refused {
+            let noted = self.update(|_, group, _| {
+                group.marks.refused.clone_from(&refused);
+                Ok(())
+            });
+            noted.await?;
+        }
+        Ok(())
+    }
+
+    /// Creates or renames a volume, and encrypts and restricts it before it gets any data.
+    async fn arrange_one(&self, offered: &OfferedVolume) -> Result<()> {
+        if offered.is_omitted {
+            return invalid(
+                format!("the primary cannot open volume {}", offered.name),
+                "at the primary, see `xsan health`",
+            );
+        }
+        let (view, group) = (self.site.member().view(), self.group()?);
+        let volume = group.members.get(&offered.key).map(|member| member.volume);
+        let must_encrypt = offered.is_encrypted && !volume.is_some_and(|volume| view.encrypts(volume));
+        if must_encrypt && let Err(error) = self.site.serving.keys().enable().await {
+            let message = format!("volume {} is encrypted, but this site cannot encrypt it: {error}", offered.name);
+            return Err(refused(error.kind(), message, error.next_step().unwrap_or_default()));
+        }
+        let must_restrict = volume.is_some_and(|volume| restriction(&view, offered, volume).is_some());
+        if must_encrypt || must_restrict || volume.and_then(|volume| volume_name(&view, volume)) != Some(&offered.name)
+        {
+            self.update(|view, group, batch| self.provide(view, group, batch, offered)).await?;
         }
         Ok(())
     }

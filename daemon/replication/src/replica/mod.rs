@@ -122,7 +122,7 @@ impl Runner {
     async fn pull(&self, group: &Group, takes_over: bool) -> Result<()> {
         let member = self.site.member();
         let has = |group: &Group| group.intact_points(&member.view()).map(|point| point.id).collect();
-        self.shed(|key| group.marks.omitted.contains_key(&key)).await?;
+        self.shed(|key| group.marks.omits(key)).await?;
         let mut link = self.site.connect(&group.peer).await?;
         let (asked_millis, report) = (member.time().millis, group.report(&member.view()));
         let round = Request::Round { group: self.id, epoch: group.epoch, has: has(group), report };

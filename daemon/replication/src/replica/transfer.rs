@@ -99,7 +99,7 @@ impl Runner {
         });
         let (group, view, mut taken) = (checked.await?, member.view(), Vec::new());
         self.allowance()?;
-        for offered in offer.volumes.iter().filter(|offered| !group.marks.omitted.contains_key(&offered.key)) {
+        for offered in offer.volumes.iter().filter(|offered| !group.marks.omits(offered.key)) {
             let own = group.members.get(&offered.key).ok_or_else(overtaken)?;
             let base = group.point(offer.base).and_then(|base| base.snapshot(&view, offered.key, own.volume));
             let resumes = group.transfer.as_ref().is_some_and(|it| it.cursors.contains_key(&offered.key));

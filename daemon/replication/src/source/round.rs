@@ -2,17 +2,25 @@
 
 use crate::groups::{Selected, select};
 use crate::protocol::{Offer, OfferedVolume};
-use crate::records::{Fault, Flaw, Flaws, Group, Named, Point, PointId, Report, Role, VOLUMES_MAX, volume_name};
+use crate::records::{Fault, Flaw, Flaws, Group, Named, Point, PointId, Report, Role, Seen, VOLUMES_MAX, volume_name};
 use crate::site::Site;
 use crate::store::{name_pins, update};
 use crate::{Result, definitions, invalid, overtaken, refused};
+use futures::future::join_all;
 use raft_meta::format::GUESTS_SINCE;
 use raft_meta::{MetaState, PinId};
+use std::collections::BTreeSet;
+use std::time::Duration;
 use xsan_api::{ApiError, VolumeTraits, command};
 use xsan_cluster::ClusterError;
-use xsan_cluster::points::StateKey;
+use xsan_cluster::points::{StateKey, is_state_volume};
 use xsan_serving::snapshots::until_named;
-use xsan_types::ErrorKind;
+use xsan_types::{ErrorKind, VolumeId};
+
+/// How long a member may take for a snapshot before it is omitted.
+const PROBE_FOR: Duration = Duration::from_secs(120);
+/// A cut that waits for a member must not keep later ones from omitting it.
+const CUT_FOR: Duration = Duration::from_secs(300);
 
 pub(super) async fn confirm(
     site: &Site,
@@ -29,6 +37,8 @@ pub(super) async fn confirm(
         }
         group.confirm(has);
         group.marks.report = report.cloned();
+        // Only a replica asks. The first point of a new group can arrive before a poll has found that.
+        group.seen.get_or_insert(Seen { role: Role::REPLICA, epoch: group.epoch, fault: None });
         while group.offer().is_some_and(|offer| !offer.is_intact(view)) {
             group.points.pop();
         }
@@ -112,11 +122,10 @@ async fn record_fault(site: &Site, name: &str, before: &Group, fault: Fault) {
 
 /// Makes the newest point equal to the volumes: by cutting a new one, or by finding that it still is.
 async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> Result<Group> {
-    let (member, serving) = (site.member(), &site.serving);
+    let member = site.member();
     let mut selected = selection(site, name, before).await?;
     let view = member.view();
-    let names: Vec<String> =
-        selected.volumes.iter().filter_map(|id| Some(volume_name(&view, *id)?.to_owned())).collect();
+    let names = Vec::from_iter(selected.volumes.iter().filter_map(|id| volume_name(&view, *id)));
     if names.is_empty() {
         return invalid("the group has no volumes", &format!("see `{}`", command!("replication show {}", name)));
     }
@@ -131,7 +140,7 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
             if !before.marks.report.as_ref().is_some_and(|report| report.wants_point)
                 && before.marks.flaws.get(&common.id).cloned().unwrap_or_default() == suspects(&view, common)
                 && selected.has_definition_of(&view, name, common)?
-                && selected.equal(site, &view, common).await? =>
+                && selected.equal(site, &view, common).await =>
         {
             None
         }
@@ -143,7 +152,7 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
                 "free space at the sending site",
             ));
         }
-        _ => Some(serving.pin_group(&names).await?),
+        _ => Some(pin(site, before, &selected.volumes, began_millis).await?),
     };
     if pins.is_some() {
         selected.confirm(site).await;
@@ -161,10 +170,13 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
             None => group.points.iter_mut().find(|point| Some(point.id) == before.common),
             Some(pins) => {
                 let pin_of = |(key, volume)| Some((key, *pins.iter().find(|pin| pin.volume == volume)?));
-                let keyed = group.selected().map(pin_of).collect::<Option<_>>().ok_or_else(overtaken)?;
+                let keyed = group.selected().filter_map(pin_of).collect();
                 batch.push(name_pins(view, pins.clone(), "point-", began_millis)?);
                 let point = Point { id, current_millis: 0, received_millis: None, pins: keyed };
-                group.marks.flaws.insert(id, suspects(view, &point));
+                let omitted = group.selected().filter(|(key, _)| !point.pins.contains_key(key));
+                let omitted = omitted.map(|(key, _)| (key, Flaw { is_omitted: true, ..Flaw::default() }));
+                let flaws = omitted.chain(suspects(view, &point)).collect();
+                group.marks.flaws.insert(id, flaws);
                 group.points.push(point);
                 group.points.last_mut()
             }
@@ -183,6 +195,31 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
     advanced.await
 }
 
+/// Pins the members at one instant. A late group no longer waits for those that cannot be pinned, and then omits them until they can.
+async fn pin(site: &Site, group: &Group, volumes: &BTreeSet<VolumeId>, now_millis: u64) -> Result<Vec<PinId>> {
+    let (env, view, newest) = (&site.member().env, site.member().view(), group.confirmed());
+    let age_millis = now_millis.saturating_sub(newest.map_or(group.created_millis, |point| point.current_millis));
+    let is_late = age_millis > u64::from(group.settings.warn_after_seconds()) * 1000;
+    let omitted = newest.into_iter().flat_map(|point| group.marks.keys(point.id, |flaw| flaw.is_omitted));
+    let omitted = BTreeSet::from_iter(omitted.filter_map(|key| Some(group.members.get(&key)?.volume)));
+    // Release 0.3.0 would take the point for a complete one.
+    let may_omit = group.marks.report.is_some() && view.version() >= GUESTS_SINCE;
+    let silent = || refused(ErrorKind::Unavailable, "a volume of the group does not respond", "see `xsan health`");
+    let probe = async |volume: &VolumeId| {
+        let name = volume_name(&view, *volume).ok_or_else(overtaken)?;
+        if may_omit && (is_late || omitted.contains(volume)) {
+            env.timeout(PROBE_FOR, Box::pin(site.serving.pin(name))).await.ok_or_else(silent)??;
+        }
+        Ok::<_, ClusterError>((name.to_owned(), !is_state_volume(&view, *volume)))
+    };
+    let mut probes = join_all(Vec::from_iter(volumes.iter().map(probe))).await;
+    if !may_omit || !probes.iter().any(|probe| matches!(probe, Ok((_, true)))) {
+        probes.extract_if(.., |probe| probe.is_err()).next().transpose()?;
+    }
+    let names = Vec::from_iter(probes.into_iter().flatten().map(|(name, _)| name));
+    env.timeout(CUT_FOR, Box::pin(site.serving.pin_group(&names))).await.ok_or_else(silent)?
+}
+
 /// The flaws of a point that is cut now.
 fn suspects(view: &MetaState, point: &Point) -> Flaws {
     let suspects = point.pins.iter().filter(|(_, pin)| view.suspicion(pin.volume).is_some());
@@ -192,28 +229,30 @@ fn suspects(view: &MetaState, point: &Point) -> Flaws {
 fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> Result<Offer> {
     let base = group.point(group.common);
     let point = group.offer().or(base).ok_or_else(overtaken)?;
-    let volume = |(&key, pin): (_, &PinId)| {
-        let (_, record) = view.snapshot_named(pin.volume, point.snapshot(view, key, pin.volume)?)?;
-        let grants = xsan_access::copies::Audience::of(view, pin.volume).shown(view);
+    let is_omitted = |key| group.marks.flaw(point.id, key).is_omitted;
+    let omitted = group.selected().filter(|(key, volume)| is_omitted(*key) && volume_name(view, *volume).is_some());
+    let volume = |(key, volume)| {
+        let size = match is_omitted(key) {
+            true => view.volume(volume)?.register().size,
+            false => view.snapshot_named(volume, point.snapshot(view, key, volume)?)?.1.size,
+        };
+        let grants = xsan_access::copies::Audience::of(view, volume).shown(view);
         Some(OfferedVolume {
             key,
-            name: volume_name(view, pin.volume)?.to_owned(),
-            size: record.size,
+            name: volume_name(view, volume)?.to_owned(),
+            size,
+            is_omitted: is_omitted(key),
             // A base that this site has received with gaps differs from the peer's.
             has_base: base.is_some_and(|base| {
-                base.snapshot(view, key, pin.volume).is_some() && group.marks.flaw(base.id, key).spans.is_empty()
+                base.snapshot(view, key, volume).is_some() && group.marks.flaw(base.id, key).spans.is_empty()
             }),
             is_suspect: group.marks.flaw(point.id, key).is_suspect,
-            is_encrypted: view.encrypts(pin.volume),
-            traits: Some(VolumeTraits {
-                notes: Default::default(),
-                suspect: None,
-                ..VolumeTraits::of(view, pin.volume)
-            }),
-            state_key: StateKey::of(view, pin.volume),
+            is_encrypted: view.encrypts(volume),
+            traits: Some(VolumeTraits { notes: Default::default(), suspect: None, ..VolumeTraits::of(view, volume) }),
+            state_key: StateKey::of(view, volume),
             is_restricted: grants.is_some(),
             grants,
-            labels: view.labels(pin.volume, None).into(),
+            labels: view.labels(volume, None).into(),
         })
     };
     let mut guest = definitions::of_point(view, name, point.id)?;
@@ -226,7 +265,14 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
         base: group.common,
         age_millis: began_millis.saturating_sub(point.current_millis),
         is_last: group.role == Role::Demoted { last: Some(point.id) },
-        volumes: point.pins.iter().map(volume).collect::<Option<_>>().ok_or_else(overtaken)?,
+        volumes: point
+            .pins
+            .iter()
+            .map(|(key, pin)| (*key, pin.volume))
+            .chain(omitted)
+            .map(volume)
+            .collect::<Option<_>>()
+            .ok_or_else(overtaken)?,
         guest,
         omissions: group.marks.omissions(point.id),
         can_compare: group.marks.report.is_some() && view.version() >= GUESTS_SINCE,
