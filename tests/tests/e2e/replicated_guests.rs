@@ -115,6 +115,8 @@ fn a_guest_fails_over_with_the_name_that_it_has_in_the_point() {
     west.ok("replication define dr");
     west.remove("web.xml");
     define(&west, "shop");
+    // Unlike a hypervisor, the script does not wake the watcher.
+    until(&west, "virt show shop", |it| it["name"] == "shop");
     fail_over(&west, &east);
     assert_eq!(east.ok("replication define dr")["name"], "shop");
     assert!(east.read("web.xml").is_empty() && east.read("shop.xml").contains("<name>shop<"));
