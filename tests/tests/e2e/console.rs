@@ -2,6 +2,7 @@
 
 mod browser;
 mod forms;
+mod guests;
 mod sites;
 
 use browser::Browser;

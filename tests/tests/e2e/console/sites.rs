@@ -1,6 +1,7 @@
 //! Replication in the consoles of two sites.
 
-use super::{Browser, act, log_in};
+use super::{Browser, act, log_in, submit};
+use crate::all_guests::Site;
 use serde_json::json;
 use xsan_tests::Hosts;
 
@@ -84,4 +85,100 @@ fn a_replica_offers_only_what_works_and_its_primary_warns_of_a_deletion() {
 fn newest_point(site: &Hosts) -> String {
     let group = site.ok(1, &["replication", "show", "shop"]);
     group["points"].as_array().and_then(|all| all.last()?["name"].as_str()).expect("a point").to_owned()
+}
+
+#[test]
+fn sites_are_paired_and_a_group_fails_over_and_back_without_a_shell() {
+    let [mut east, west] = [(); 2].map(|()| Hosts::started(1));
+    let Some((mut browser, [at_east, at_west])) = consoles([&east, &west]) else { return };
+    let browser = &mut browser;
+    let sites = |browser: &mut Browser, origin: &str| browser.open(&format!("{origin}/sites"));
+    let group = |browser: &mut Browser, origin: &str| browser.open(&format!("{origin}/sites/shop"));
+    for volume in ["db", "log"] {
+        east.ok(1, &["volume", "create", volume, "--size", "16MiB", "--label", "app=shop"]);
+    }
+
+    sites(browser, &at_east);
+    submit(browser, "invite-site", &[("name", "west")], "xsan replication invite west");
+    let invitation = browser.text("#invitation");
+    browser.assert_accessible();
+    sites(browser, &at_west);
+    act(
+        browser,
+        "accept-site",
+        &[("name", "east"), ("invitation", &invitation)],
+        "xsan replication accept east INVITATION",
+    );
+    act(browser, "change-site", &[("limit", "10MiB/s")], "xsan replication peer set east --limit 10MiB/s");
+    browser.wait_for("#peers", "Connected");
+
+    sites(browser, &at_east);
+    let fields = [("name", "shop"), ("volumes", "db"), ("every", "1s")];
+    act(browser, "create-group", &fields, "xsan replication create shop --to west --volume db --every 1s");
+    sites(browser, &at_west);
+    browser.wait_for("#groups", "Replicating");
+    browser.assert_accessible();
+    let first = newest_point(&west);
+    group(browser, &at_east);
+    act(
+        browser,
+        "change-group",
+        &[("members", "label"), ("label", "app=shop")],
+        "xsan replication set shop --label 'app=shop'",
+    );
+    group(browser, &at_west);
+    browser.wait_for("#points", "db, log");
+    act(browser, "change-group", &[("keep-days", "30")], "xsan replication set shop --keep-days 30");
+    act(browser, "test-group", &[], "xsan replication test shop --suffix=-test");
+    west.ok(1, &["volume", "stat", "log-test"]);
+    browser.assert_accessible();
+
+    // The first site is lost, and the second takes over at the point that has only one volume.
+    east.kill_all();
+    browser.wait_for("#problems", "Cannot reach site east");
+    browser.press(&format!("a[href='/actions/force-group?id=shop&point={first}']"));
+    browser.wait_for("#loss", "The volumes (db) get the data of");
+    browser.assert_accessible();
+    browser.fill("confirm", "shop");
+    browser.press("#submit");
+    browser.wait_for("#summary", "Role here\nprimary");
+    assert_eq!(west.ok(1, &["replication", "show", "shop"])["volumes"], json!(["db"]));
+
+    east.restart(1);
+    group(browser, &at_east);
+    browser.wait_for(".page-head", "Conflict");
+    browser.assert_accessible();
+    act(browser, "demote-group", &[("confirm", "shop")], "xsan replication demote shop");
+    browser.wait_for(".page-head", "Replicating");
+    group(browser, &at_west);
+    browser.wait_for("#summary", "east (replica)");
+    act(browser, "demote-group", &[], "xsan replication demote shop");
+    sites(browser, &at_east);
+    act(browser, "promote-group", &[], "xsan replication promote shop");
+    browser.wait_for("#summary", "Role here\nprimary");
+
+    act(browser, "delete-group", &[("confirm", "shop")], "xsan replication delete shop");
+    act(browser, "remove-site", &[("confirm", "west")], "xsan replication peer remove west");
+    assert_eq!(east.ok(1, &["replication", "peer", "list"]), json!([]));
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+#[test]
+fn a_group_is_created_for_one_guest_or_for_all() {
+    let [east, west] = [(); 2].map(|()| Site::with_libvirt_in(&["--processes", "--nodes", "1"]));
+    let Some(mut browser) = Browser::start(&east.cluster.home()) else { return };
+    let invited = east.ok("replication invite west");
+    west.ok(&format!("replication accept east {}", invited["invitation"].as_str().expect("a text")));
+    east.define("web", &["web-root"], "", "");
+    east.ok("virt list");
+    log_in(&mut browser, || east.cluster.log());
+    browser.open("/sites");
+    act(&mut browser, "create-group", &[("name", "shop"), ("members", "guest")], "create shop --to west --guest web");
+    browser.wait_for("#summary", "web-root");
+    browser.open("/sites");
+    let fields = [("name", "all"), ("members", "guests"), ("exclude", "scratch")];
+    act(&mut browser, "create-group", &fields, "create all --to west --all-guests --exclude scratch");
+    act(&mut browser, "change-group", &[("exclude", "")], "xsan replication set all --exclude-none");
+    assert_eq!(east.ok("replication show all")["excluded_guests"], json!([]));
+    browser.assert_accessible();
 }
