@@ -82,8 +82,8 @@ impl Event {
     pub fn severity(&self) -> EventSeverity {
         match self.kind.as_str() {
             "volume_served" => EventSeverity::Routine,
-            "data_lost" | "volume_suspect" | "volume_full" => EventSeverity::Error,
-            "redundancy_lost" | "device_full" | "damage_found" | "rebuild_began" | "job_failed" => {
+            "data_lost" | "volume_suspect" | "volume_full" | "guest_start_failed" => EventSeverity::Error,
+            "redundancy_lost" | "device_full" | "damage_found" | "rebuild_began" | "job_failed" | "guest_lost" => {
                 EventSeverity::Warning
             }
             "node_state" if self.node_change() != Some(NodeChange::Other) => EventSeverity::Warning,

@@ -35,7 +35,7 @@ pub enum PointKind {
 }
 
 /// Whether a guest runs. It is also stored (docs/format/guests.md), so the variants keep their order.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum GuestState {
     /// No host defines it any more.
@@ -106,6 +106,8 @@ pub struct GuestInfo {
     pub reason: Option<String>,
     /// The schedules and replication groups that have the guest or one of its volumes.
     pub plans: Vec<Coverage>,
+    /// Its restarts, unless they are off.
+    pub restart: Option<crate::RestartInfo>,
 }
 
 impl GuestInfo {

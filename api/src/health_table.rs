@@ -363,6 +363,28 @@ health_codes! {
              or protect them by other means and mute the problem.",
         page: "use/guests.md",
     }
+    /// A guest is down, because it could not be started after the failure of its host or site.
+    GUEST_DOWN {
+        severities: &[Error],
+        action: "Correct the cause that the message names. After five failed attempts, run `xsan virt ha enable GUEST`, \
+             or start the guest by hand.",
+        page: "use/restarts.md",
+    }
+    /// A guest was restarted in the last ten minutes, because its host had failed.
+    GUEST_RESTARTED {
+        severities: &[Warning],
+        action: "Check its applications, as after a power cut.",
+        page: "use/restarts.md",
+    }
+    /// Guests whose restarts are on could not be restarted if their host failed. As an info: the host has no deputy, so its
+    /// guests would be restarted without need if its daemon were absent for 20 s.
+    HA_BLOCKED {
+        severities: &[Warning, Info],
+        subject: Some(Node),
+        action: "`xsan virt ha status` shows the cause for each guest. For the deputy, run `systemctl enable --now \
+             xsan-guests`.",
+        page: "use/restarts.md",
+    }
     /// The snapshot schedule of a guest, a label or several volumes has failed, or is late.
     SNAPSHOT_SCHEDULE_FAILED {
         severities: &[Warning],

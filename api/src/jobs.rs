@@ -23,6 +23,12 @@ pub enum JobKind {
     Scrub,
     /// Creates the snapshots of a schedule.
     Snapshot,
+    /// Promotes replication groups, and starts their guests.
+    Failover,
+    /// Gives replication groups to the other site.
+    Handover,
+    /// Tests whether copies of guests boot.
+    Drill,
 }
 
 impl JobKind {
@@ -37,6 +43,9 @@ impl JobKind {
             Self::RemoveDevice => "disk removal",
             Self::Scrub => "scrub",
             Self::Snapshot => "snapshot",
+            Self::Failover => "failover",
+            Self::Handover => "handover",
+            Self::Drill => "drill",
         }
     }
 }

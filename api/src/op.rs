@@ -139,6 +139,12 @@ operations! {
     POST "/v1/guests/{name}/rollback" begin_rollback(name; BeginRollback) -> Rollback, Admin.audits("point");
     /// Finish the rollback of a guest, and open its volumes to clients
     POST "/v1/guests/{name}/rollback/finish" finish_rollback(name; MarkComplete) -> Done, Admin;
+    /// List the rules that turn restarts of guests on or off
+    GET "/v1/restart-rules" list_restart_rules() -> Vec<RestartRule>, Viewer;
+    /// Turn restarts on or off, and list the guests that this selects
+    POST "/v1/restart-rules" set_restart_rule(; RestartRule) -> Vec<GuestInfo>, Admin.audits("guest volume_label");
+    /// Show what the deputy of this daemon needs
+    GET "/v1/guard" guard_orders() ? DeputyLease -> GuardOrders, Admin;
 
     // Histories of the metadata
     /// Confirm that no host was restored, so that garbage is freed without the missing hosts
@@ -317,6 +323,18 @@ operations! {
         Admin.audits("point");
     /// Show the definition of a replicated guest
     GET "/v1/replication/groups/{name}/guest" replicated_guest(name) ? PointQuery -> GuestDefinition, Admin;
+
+    // Recoveries
+    /// List the failovers, handovers and drills of the last week, the newest first
+    GET "/v1/recoveries" list_recoveries() -> Vec<RecoveryInfo>, Viewer;
+    /// Plan or start a failover, a handover or a drill
+    POST "/v1/recoveries" start_recovery(; StartRecovery) -> RecoveryInfo, Admin.audits("kind names backup_schedule network");
+    /// Show a recovery by the ID of its job
+    GET "/v1/recoveries/{name}" show_recovery(name) -> RecoveryInfo, Viewer;
+    /// List the schedules of drills
+    GET "/v1/drill-schedules" list_drill_schedules() -> Vec<DrillSchedule>, Viewer;
+    /// Set or remove the schedule of a drill
+    POST "/v1/drill-schedules" set_drill_schedule(; DrillSchedule) -> Done, Admin;
 
     // Repositories
     /// List backup repositories

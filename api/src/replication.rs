@@ -53,6 +53,12 @@ pub struct ChangeSite {
     pub limit_bytes: Option<u64>,
     /// Where this cluster reaches the peer.
     pub peer_addresses: Option<Vec<String>>,
+    /// For each network or bridge of the peer's guests, the one that they get here. They replace the previous ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub networks: Option<std::collections::BTreeMap<String, String>>,
+    /// Whether this site starts the guests that the peer hands over, without a command here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accepts_handovers: Option<bool>,
 }
 
 /// Another cluster.
@@ -73,6 +79,10 @@ pub struct SiteInfo {
     pub pool: Option<String>,
     /// The bytes per second that this cluster receives from it at most.
     pub limit_bytes: Option<u64>,
+    /// See [`ChangeSite::networks`].
+    pub networks: std::collections::BTreeMap<String, String>,
+    /// See [`ChangeSite::accepts_handovers`].
+    pub accepts_handovers: bool,
     /// Why the last contact failed.
     pub error: Option<String>,
 }

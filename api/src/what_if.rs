@@ -30,6 +30,34 @@ pub struct Outlook {
     /// The pools that overwrites can fill during the outage, so that guests wait, each with the fewest bytes that can do so.
     #[serde(default)]
     pub filling_pools: BTreeMap<String, u64>,
+    /// The running guests of these nodes whose restarts are on.
+    #[serde(default)]
+    pub guests: Vec<GuestOutlook>,
+}
+
+/// The predicted effect on one guest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct GuestOutlook {
+    /// Its name.
+    pub name: String,
+    /// The node on which it would be restarted.
+    pub successor: Option<String>,
+    /// Why there is none.
+    pub reason: Option<String>,
+}
+
+impl std::fmt::Display for GuestOutlook {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.successor {
+            Some(node) => write!(out, "guest {} would be restarted on {node}", self.name),
+            None => write!(
+                out,
+                "guest {} could not be restarted: {}",
+                self.name,
+                self.reason.as_deref().unwrap_or_default()
+            ),
+        }
+    }
 }
 
 /// The predicted effect on one volume.

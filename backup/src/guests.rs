@@ -48,16 +48,21 @@ impl Repository {
         repository::read(&*self.objects, name::guest_files(backup.id), None, GUEST_BYTES_MAX, parse).await
     }
 
+    /// One guest record, or its fault.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn guest(&self, id: BackupId) -> Result<Result<GuestBackup, Fault>, Error> {
+        let parse = move |object| guest::read(&self.key, id, object);
+        repository::read(&*self.objects, name::guest(id), None, GUEST_BYTES_MAX, parse).await
+    }
+
     /// All guest records. Call this before [`Repository::list`]: a disk that the list then lacks was deleted.
     ///
     /// # Errors
     /// Those of the store.
     pub async fn guests(&self) -> Result<Guests, Error> {
-        let read = |id| {
-            let parse = move |object| guest::read(&self.key, id, object);
-            repository::read(&*self.objects, name::guest(id), None, GUEST_BYTES_MAX, parse)
-        };
-        let records = self.read_listed(name::GUESTS, |_| true, read).await?;
+        let records = self.read_listed(name::GUESTS, |_| true, |id| self.guest(id)).await?;
         let mut guests = Guests::default();
         for (id, record) in records {
             match record {

@@ -331,7 +331,7 @@ pub async fn resize(client: &Client, domain: &str, volume: &str, size: u64) -> R
     // Without `<reconnect>`, a request during the disconnect pauses the guest.
     for _ in 0..PAUSE_CHECKS {
         if monitor::is_paused_by_error(libvirt, domain).await? {
-            libvirt.resume(domain).await?;
+            libvirt.order(domain, crate::libvirt::Order::Resume).await?;
         }
         env.sleep(POLL_INTERVAL).await;
     }

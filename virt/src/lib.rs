@@ -14,6 +14,8 @@ mod layer;
 pub mod libvirt;
 pub mod migration;
 mod monitor;
+pub mod needs;
+pub mod power;
 pub mod resume;
 pub mod running;
 pub mod selinux;

@@ -1,8 +1,8 @@
 //! Resumes guests that were paused because a volume was unavailable. Needed where libvirt does not know `<reconnect>`.
 
-use crate::libvirt::{Libvirt, connect};
+use crate::libvirt::{Libvirt, Order, connect};
 use crate::{Error, error};
-use crate::{guests, monitor};
+use crate::{guests, monitor, power};
 use futures::StreamExt;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -85,8 +85,10 @@ async fn resume_paused(client: &Client, libvirt: &impl Libvirt) -> Result<BTreeS
     let mut resumed = BTreeSet::new();
     for domain in BTreeSet::from_iter(all.into_iter().filter(|one| one.now && !one.missing).map(|one| one.domain)) {
         // The guest may have stopped meanwhile.
-        if monitor::is_paused_by_error(libvirt, &domain).await.unwrap_or(false) {
-            libvirt.resume(&domain).await?;
+        if monitor::is_paused_by_error(libvirt, &domain).await.unwrap_or(false)
+            && !power::is_held(libvirt, &domain).await?
+        {
+            libvirt.order(&domain, Order::Resume).await?;
             resumed.insert(domain);
         }
     }

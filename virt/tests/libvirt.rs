@@ -24,6 +24,6 @@ async fn a_paused_guest_is_reported_by_an_event_and_can_be_resumed() {
     Domain::lookup_by_name(&Connect::open(Some(URI)).unwrap(), "test").unwrap().suspend().unwrap();
     assert_eq!(OsRuntime::current().timeout(Duration::from_secs(60), events.next()).await, Some(Some(())));
     assert_eq!(libvirt.state("test").await.unwrap().0, "paused (user)");
-    libvirt.resume("test").await.unwrap();
+    libvirt.order("test", xsan_virt::libvirt::Order::Resume).await.unwrap();
     assert_eq!(libvirt.state("test").await.unwrap().0, "running (unpaused)");
 }

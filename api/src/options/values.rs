@@ -7,6 +7,27 @@ use xsan_types::{format_bytes, parse_bytes, parse_count, parse_duration, parse_r
 /// A number without a unit is bytes, as in other tools. Below this size, the unit was probably forgotten.
 const UNITLESS_BYTES_MIN: u64 = 1 << 20;
 
+/// A network of another site, and the one that its guests get here.
+pub fn network_pair(text: &str) -> Result<(String, String), String> {
+    let (theirs, ours) = text.split_once('=').ok_or("write the peer's network and this site's, such as prod=dr")?;
+    Ok((theirs.to_owned(), ours.to_owned()))
+}
+
+/// A time in UTC, as XSAN prints it or with less precision, or a duration before `now_millis`. In milliseconds since 1970.
+pub fn time_before(text: &str, now_millis: u64) -> Result<u64, String> {
+    let date = || {
+        let civil = || jiff::tz::Offset::UTC.to_timestamp(text.parse()?);
+        u64::try_from(text.parse::<jiff::Timestamp>().or_else(|_| civil()).ok()?.as_millisecond()).ok()
+    };
+    let of_duration = || Some(now_millis.saturating_sub(u64::from(seconds(text).ok()?) * 1000));
+    // Times are printed in whole seconds.
+    let time =
+        date().filter(|millis| *millis <= now_millis).map(|millis| millis / 1000 * 1000 + 999).or_else(of_duration);
+    time.ok_or_else(|| {
+        "write a past time in UTC, such as '2027-01-08 14:00', or how long ago it was, such as 6h".to_owned()
+    })
+}
+
 /// A size, for example `100GiB`.
 pub fn size(text: &str) -> Result<u64, String> {
     with_unit(text, parse_bytes(text).map_err(|error| error.to_string())?, "GiB")

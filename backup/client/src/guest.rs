@@ -45,6 +45,9 @@ pub struct Guest {
     pub files: Vec<GuestFile>,
     /// The files that could not be read, and why.
     pub unread: Vec<String>,
+    /// The boot of its host in which it was read; 0 if that is unknown.
+    #[serde(default)]
+    pub boot: u64,
 }
 
 /// A disk of a [`Guest`].

@@ -95,6 +95,8 @@ pub struct GuestRestoreOptions {
     /// Replace the definition and the files of the guest that has this identity on this host. It keeps its name, and must be shut
     /// off without saved memory. The caller keeps it from starting until [`GuestRestore::define`] has succeeded.
     pub in_place: bool,
+    /// The guest continues from its present state: it keeps its generation ID, and replaces the files that it has left here.
+    pub is_restart: bool,
 }
 
 /// A restore that has passed its checks. Dropping it releases the number of a Proxmox guest.
@@ -153,7 +155,10 @@ impl GuestRestore {
             return Err(error(Invalid, "--storage applies only to a guest of Proxmox VE", "use --pool"));
         }
         let is_copy = present.is_none() && name != stored.name;
-        let (mut definition, mut warnings) = with_own_disks(status, stored, Some(name), is_copy, present)?;
+        let (mut definition, mut warnings) = match options.is_restart {
+            true => (definition::named(&stored.definition, name)?, Vec::new()),
+            false => with_own_disks(status, stored, Some(name), is_copy, present)?,
+        };
         let files = if options.is_definition_only { &[][..] } else { &stored.files };
         let has = |is_it: fn(&str) -> bool| files.iter().any(|file| is_it(&file.name));
         let (has_nvram, has_tpm) = (has(|name| name == NVRAM), has(|name| name.starts_with(TPM_PREFIX)));
@@ -181,8 +186,9 @@ impl GuestRestore {
         if present.is_none() && !options.is_definition_only {
             check_undefined(&firmware).await?;
         }
-        let files = host.place(&firmware, files, own.as_ref())?;
-        if let Some(path) = &files.adopted {
+        let left = (options.is_restart && own.is_none() && !files.is_empty()).then(|| host.defaults(&firmware));
+        let files = host.place(&firmware, files, own.as_ref().or(left.as_ref()))?;
+        if let Some(path) = files.adopted.as_ref().or(left.as_ref().and_then(|it| it.nvram.as_ref())) {
             let uses = |guest: &Guest| {
                 Firmware::of(&guest.definition).is_ok_and(|it| host.paths(&it).nvram.as_ref() == Some(path))
             };
@@ -208,7 +214,7 @@ impl GuestRestore {
         };
         let volumes: Vec<String> = stored.disks.iter().map(|(_, old)| volume(old)).collect::<Result<_, _>>()?;
         let mut moved = Vec::from_iter(stored.disks.iter().map(|(target, _)| target.clone()).zip(volumes.clone()));
-        if present.is_some() {
+        if present.is_some() || options.is_restart {
             let layers = layers(&definition)?;
             moved.retain(|(target, volume)| {
                 !layers.iter().any(|it| it.target == *target && it.name_in(status).as_ref() == Some(volume))

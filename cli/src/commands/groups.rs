@@ -6,7 +6,7 @@ use std::fmt::Write;
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Set up", &["dev", "cluster", "node", "device", "pool"]),
     ("Provide disks to guests", &["volume", "virt", "policy", "option", "tier"]),
-    ("Protect data", &["snapshot", "backup", "replication", "scrub", "key"]),
+    ("Protect data", &["snapshot", "backup", "replication", "drill", "scrub", "key"]),
     ("Monitor", &["status", "health", "notify", "events", "job", "compliance", "what-if"]),
     ("Analyze performance", &["top", "explain", "bench"]),
     ("Control access", &["grant", "client", "api-token", "tenant", "certificate", "audit"]),

@@ -26,7 +26,8 @@ use xsan_cluster::schedule::kept_in_order;
 use xsan_env::os;
 use xsan_terminal::commands::{
     audit, backup, bench, certificate, client, compliance, device, explain, grant, jobs, mapping, node, notify, option,
-    output, policy, pool, proxmox, replication, snapshot, status, tenant, tier, token, top, virt, volume, warnings,
+    output, policy, pool, proxmox, recoveries, replication, snapshot, status, tenant, tier, token, top, virt, volume,
+    warnings,
 };
 use xsan_terminal::endpoint::{Endpoint, GLOBAL};
 use xsan_terminal::{arguments, consent, failure, node_dir, stale};
@@ -170,6 +171,9 @@ enum Command {
     /// Replicate volumes to a second site, and fail over to it.
     #[command(subcommand)]
     Replication(replication::ReplicationCommand),
+    /// Test whether guests boot from their replicas or backups.
+    #[command(subcommand)]
+    Drill(recoveries::DrillCommand),
     /// Create, rotate and revoke the certificates of NBD clients.
     #[command(subcommand)]
     Client(client::ClientCommand),
@@ -372,6 +376,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Option(command) => option::run(&client()?, command, cli.output).await,
         Command::Tier(command) => tier::run(&client()?, command, cli.output).await,
         Command::Replication(command) => replication::run(&client()?, command, cli.output).await,
+        Command::Drill(command) => recoveries::drill(&client()?, command, cli.output).await,
         Command::Notify(command) => notify::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Cluster(command)) => volume::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Mapping(command)) => mapping::run(client(), command, cli.output).await,
@@ -381,6 +386,14 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Backup(command) => backup::run(client(), command, kept_in_order, cli.output).await,
         Command::Client(command) => client::run(&client()?, command, cli.output).await,
         Command::Grant(command) => grant::run(&client()?, command, cli.output).await,
+        Command::Virt(command @ virt::VirtCommand::Resume { follow: true }) => {
+            let (env, daemon) = (os::OsRuntime::current(), client()?.on_slow_response(|| {}));
+            tokio::select! {
+                biased;
+                ended = virt::run(client(), command, cli.output) => ended,
+                never = xsan_host::deputy::run(&env, &daemon) => never,
+            }
+        }
         Command::Virt(command) => virt::run(client(), command, cli.output).await,
         Command::Tenant(command) => tenant::run(&client()?, command, cli.output).await,
         Command::ApiToken(command) => token::run(&client()?, command, cli.output).await,

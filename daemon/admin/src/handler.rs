@@ -56,7 +56,7 @@ pub(super) type Routes = xsan_https::Routes<Admin>;
 pub(super) type Answer<T> = Result<Json<T>, Refusal>;
 
 /// An error response.
-pub(super) struct Refusal(ApiError);
+pub(super) struct Refusal(pub ApiError);
 
 impl<E: Into<ClusterError>> From<E> for Refusal {
     fn from(error: E) -> Self {

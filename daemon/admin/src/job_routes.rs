@@ -56,7 +56,11 @@ fn parts(view: &MetaState, status: &ClusterStatus, job: &Job) -> Vec<JobStatus> 
         jobs.cloned().collect()
     };
     match &job.work {
-        Work::Backup { .. } | Work::Restore { .. } | Work::RestoreGuest { .. } | Work::Fetch { .. } => Vec::new(),
+        Work::Backup { .. }
+        | Work::Restore { .. }
+        | Work::RestoreGuest { .. }
+        | Work::Fetch { .. }
+        | Work::Recover(_) => Vec::new(),
         Work::Scrub { .. } => listed("scrub", None),
         Work::Scheduled | Work::Snapshots => {
             listed(job.work.kind().in_text(), Some(format!("schedule {}", job.subject)))
@@ -153,8 +157,8 @@ fn check_reversal(view: &MetaState, caller: &Caller, work: &Work) -> Result<(), 
 async fn cancel(admin: Admin, caller: Caller, Path(id): Path<String>) -> Answer<JobInfo> {
     let canceled = transact(&*admin.cluster, |view, records| {
         let mut job = find(view, &caller, &id)?;
-        if matches!(job.work, Work::Drain { .. } | Work::RemoveDevice { .. }) {
-            xsan_https::guard::require(&caller, Role::Admin, "cancel a drain or the removal of a device")?;
+        if matches!(job.work, Work::Drain { .. } | Work::RemoveDevice { .. } | Work::Recover(_)) {
+            xsan_https::guard::require(&caller, Role::Admin, &format!("cancel a {}", job.work.kind().in_text()))?;
         }
         match (&job.verdict, job.work.irreversible(view)) {
             (Some(Verdict::Canceled), _) => {}

@@ -7,7 +7,7 @@ use raft_meta::{
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use xsan_api::{ApiError, Caller, ErrorCode, JobInfo, JobKind, JobState, Started, command};
+use xsan_api::{ApiError, Caller, ErrorCode, JobInfo, JobKind, JobState, RecoveryKind, Started, command};
 use xsan_cluster::ClusterError;
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, ErrorKind, NodeId, PoolId, VolumeId};
@@ -70,6 +70,8 @@ pub(crate) enum Work {
         request: String,
         warnings: Vec<String>,
     },
+    /// A failover, a handover or a drill. Its items have records of their own.
+    Recover(xsan_api::StartRecovery),
     /// An attempt of a backup schedule. Its record is the schedule itself.
     #[default]
     #[serde(skip)]
@@ -83,6 +85,11 @@ impl Work {
     pub(crate) fn kind(&self) -> JobKind {
         match self {
             Self::Snapshots => JobKind::Snapshot,
+            Self::Recover(request) => match request.kind {
+                RecoveryKind::Failover => JobKind::Failover,
+                RecoveryKind::Handover => JobKind::Handover,
+                RecoveryKind::Drill => JobKind::Drill,
+            },
             Self::Backup { .. } | Self::Scheduled => JobKind::Backup,
             Self::Restore { .. } | Self::RestoreGuest { .. } | Self::Fetch { .. } => JobKind::Restore,
             Self::Flatten { .. } => JobKind::Flatten,
@@ -120,7 +127,7 @@ impl Work {
             Self::Drain { node } => view.devices_of(node).map(|device| device.id).collect(),
             Self::RemoveDevice { device } => vec![device],
             Self::Backup { .. } | Self::Restore { .. } | Self::RestoreGuest { .. } | Self::Fetch { .. } => Vec::new(),
-            Self::Scrub { .. } | Self::Scheduled | Self::Snapshots => Vec::new(),
+            Self::Scrub { .. } | Self::Recover(_) | Self::Scheduled | Self::Snapshots => Vec::new(),
         };
         let usable = devices.into_iter().filter(|device| !view.is_given_up(*device));
         usable.map(|device| Command::SetDeviceState { device, state: DeviceState::In }).collect::<Batch>().into()

@@ -39,6 +39,7 @@ mod paths;
 mod policies;
 pub mod pools;
 mod provision;
+mod recoveries;
 mod redundancy;
 mod replication;
 mod repositories;

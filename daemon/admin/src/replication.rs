@@ -122,12 +122,23 @@ async fn change(
     Path(name): Path<String>,
     Json(request): Json<ChangeReplication>,
 ) -> Answer<ReplicationInfo> {
-    let site = site(&admin)?;
     if all_guests::exists(&*admin.current_view().await, &name) {
+        site(&admin)?;
         return commit(&admin, &name, |view, batch| all_guests::set(view, batch, &name, None, &request)).await;
     }
-    let members = groups::members(site, &name, &request).await?;
-    commit(&admin, &name, |view, batch| groups::change(site, view, batch, &name, &request, members.as_ref())).await
+    Ok(change_group(&admin, &name, &request).await?)
+}
+
+pub(crate) async fn change_group(
+    admin: &Admin,
+    name: &str,
+    request: &ChangeReplication,
+) -> Result<Json<ReplicationInfo>, ApiError> {
+    let site = site(admin)?;
+    let members = groups::members(site, name, request).await?;
+    commit(admin, name, |view, batch| groups::change(site, view, batch, name, request, members.as_ref()))
+        .await
+        .map_err(|refusal| refusal.0)
 }
 
 async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
@@ -173,12 +184,23 @@ async fn test(
     Path(name): Path<String>,
     Json(request): Json<TestReplication>,
 ) -> Answer<TestedReplication> {
+    let name_of = |volume: &str| Some(format!("{volume}{}", request.suffix.as_deref().unwrap_or("-test")));
+    Ok(Json(clone_point(&admin, &name, request.point.as_deref(), &name_of).await?))
+}
+
+/// Clones the volumes of a point for which `name_of` gives a name.
+pub(crate) async fn clone_point(
+    admin: &Admin,
+    name: &str,
+    point: Option<&str>,
+    name_of: &(dyn Fn(&str) -> Option<String> + Sync),
+) -> Result<TestedReplication, ClusterError> {
     let suspects = Mutex::new(BTreeMap::new());
     let tested = transact_batch(&*admin.cluster, |view, _, batch| {
-        let (point, pins) = groups::point(view, &name, request.point.as_deref(), admin.cluster.time().millis)?;
+        let (point, pins) = groups::point(view, name, point, admin.cluster.time().millis)?;
         let mut clones = Vec::new();
         for (volume, suspicion) in pins.into_iter().filter_map(|(pin, it)| Some((view.volume(pin.volume)?, it))) {
-            let clone = format!("{}{}", volume.name, request.suffix.as_deref().unwrap_or("-test"));
+            let Some(clone) = name_of(volume.name.as_str()) else { continue };
             if view.volume_named(&clone).is_some() {
                 let next_step = "delete the clones of the earlier test, or choose another suffix";
                 return Err(
@@ -204,7 +226,7 @@ async fn test(
     for (volume, reason) in suspects.into_iter().filter_map(|(name, it)| Some((view.volume_named(&name)?.id, it))) {
         admin.cluster.propose(Command::Safeguard(SafeguardCommand::MarkSuspect { volume, reason })).await?;
     }
-    Ok(Json(tested))
+    Ok(tested)
 }
 
 async fn guest(admin: Admin, Path(name): Path<String>, Query(query): Query<PointQuery>) -> Answer<GuestDefinition> {

@@ -90,6 +90,7 @@ fn routes() -> Routes {
         .merge(crate::job_routes::routes())
         .merge(crate::notifications::routes())
         .merge(crate::replication::routes())
+        .merge(crate::recoveries::routes())
         .merge(crate::disks::routes())
         .merge(crate::locations::routes())
         .merge(crate::os::routes())

@@ -79,6 +79,7 @@ fn compute(facts: &Facts, events: &[Event], now_millis: u64, nbd: &[String]) -> 
     let mut evidence = xsan_control::backups::subjects::evidence(&facts.view, schedules, now_millis);
     evidence.extend(xsan_replication::coverage::evidence(&facts.view, now_millis));
     problems.extend(xsan_control::guests::protection::add_to(&mut status, facts, &evidence));
+    problems.extend(xsan_control::guests::restart_status::add_to(&mut status, facts, now_millis));
     add_problems(&mut status, problems);
     status
 }

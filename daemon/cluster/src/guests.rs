@@ -9,7 +9,7 @@ use xsan_api::{ApiError, GuestState};
 use xsan_types::{NodeId, VolumeId};
 
 const GUESTS: &str = "guests/";
-const DEFINITION_BYTES_MAX: usize = 4 << 20;
+const UNPACKED_BYTES_MAX: usize = 4 << 20;
 
 /// Derived from a guest's identity, so it is the same on every host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,6 +69,16 @@ pub struct GuestRecord {
     pub parts: Parts,
     /// The other hosts that define it, each with the names of the volumes that it has there.
     pub others: BTreeMap<NodeId, BTreeSet<String>>,
+    /// The boot of `node` in which it has its process; 0 without one, or if that host was stopped on purpose.
+    pub boot: u64,
+    /// The most memory that it can use, in bytes.
+    pub memory_bytes: u64,
+    /// A hash of what else it needs of a host.
+    pub needs: u64,
+    /// The highest ID of its volumes. A later volume has only got one of their names.
+    pub newest_volume: VolumeId,
+    /// Its restarts.
+    pub restart: crate::attempts::Restart,
 }
 
 impl Record for GuestRecord {
@@ -104,7 +114,7 @@ impl GuestRecord {
         view: &'a MetaState,
         excluded: &'a BTreeSet<String>,
     ) -> impl Iterator<Item = (GuestId, Self)> + 'a {
-        Self::all(view).filter(|(_, it)| it.is_defined() && !excluded.contains(&it.name))
+        Self::all(view).filter(|(_, it)| it.is_defined() && !it.restart.is_drill && !excluded.contains(&it.name))
     }
 
     /// The guest with this ID or name.
@@ -122,9 +132,25 @@ impl GuestRecord {
         self.state != GuestState::Undefined || !self.others.is_empty()
     }
 
+    /// Whether it has a process.
+    pub fn is_active(&self) -> bool {
+        matches!(self.state, GuestState::Running | GuestState::Paused)
+    }
+
+    /// The guests whose records differ from those in `before`.
+    pub fn changed<'a>(view: &'a MetaState, before: &'a MetaState) -> impl Iterator<Item = GuestId> + 'a {
+        let keys = view.changed_records(before).filter(|key| key.table == Self::TABLE);
+        keys.filter_map(|key| u64::from_str_radix(key.name.strip_prefix(GUESTS)?, 16).ok().map(GuestId))
+    }
+
     /// `libvirt` or `proxmox`.
     pub fn hypervisor(&self) -> &'static str {
         if self.is_proxmox { "proxmox" } else { "libvirt" }
+    }
+
+    /// Makes a transaction fail if the record changes.
+    pub fn require(view: &MetaState, records: &mut Transaction, id: GuestId) {
+        records.require::<Self>(view, None, &format!("{GUESTS}{id}"));
     }
 
     /// Sets or removes a record. If it is unchanged, nothing is added.
@@ -133,27 +159,38 @@ impl GuestRecord {
     }
 }
 
-/// The compressed definition of a guest. Its name makes it a secret, which the data disks never get.
+/// Compressed bytes of a guest. The name of the record makes it a secret, which the data disks never get.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
-pub struct Definition(Vec<u8>);
+pub(crate) struct Packed(pub Vec<u8>);
 
-impl Record for Definition {
+impl Record for Packed {
     const TABLE: Table = Table::Replication;
 }
+
+impl Packed {
+    pub fn of(bytes: &[u8]) -> Self {
+        Self(lz4_flex::block::compress_prepend_size(bytes))
+    }
+
+    pub fn unpack(&self) -> Option<Vec<u8>> {
+        let (length, block) = self.0.split_first_chunk()?;
+        lz4_flex::block::decompress(block, (u32::from_le_bytes(*length) as usize).min(UNPACKED_BYTES_MAX)).ok()
+    }
+}
+
+/// The stored definition of a guest.
+pub struct Definition;
 
 impl Definition {
     /// That of a guest, unless it is too large for a record.
     pub fn of(view: &MetaState, id: GuestId) -> Option<String> {
-        let Self(bytes) = view.record(None, &format!("guest/~{id}")).ok()??;
-        let (length, block) = bytes.split_first_chunk()?;
-        let length = (u32::from_le_bytes(*length) as usize).min(DEFINITION_BYTES_MAX);
-        String::from_utf8(lz4_flex::block::decompress(block, length).ok()?).ok()
+        String::from_utf8(view.record::<Packed>(None, &format!("guest/~{id}")).ok()??.unpack()?).ok()
     }
 
     /// Sets or removes it. If it is unchanged, nothing is added.
     pub fn set(view: &MetaState, records: &mut Transaction, id: GuestId, text: Option<&str>) {
-        let bytes = text.map(|text| lz4_flex::block::compress_prepend_size(text.as_bytes()));
-        let fitting = bytes.filter(|bytes| bytes.len() + 8 < raft_meta::records::RECORD_BYTES_MAX).map(Self);
+        let packed = text.map(|text| Packed::of(text.as_bytes()));
+        let fitting = packed.filter(|it| it.0.len() + 8 < raft_meta::records::RECORD_BYTES_MAX);
         records.set(view, None, &format!("guest/~{id}"), fitting.as_ref());
     }
 }
@@ -261,9 +298,13 @@ mod tests {
             undefined_millis: 9,
             parts: Parts { disks, has_firmware: true, has_tpm: false, omissions, exclusions: vec!["e".into()] },
             others: [(NodeId(3), ["x".into()].into())].into(),
+            boot: 4,
+            memory_bytes: 5,
+            needs: 6,
+            newest_volume: VolumeId(7),
             ..GuestRecord::default()
         };
-        let bytes = b"\x01w\x00\x02\x03\x01\x09\x01\x01a\x01v\x01\x00\x01\x01o\x01\x01e\x01\x03\x01\x01x";
+        let bytes = b"\x01w\x00\x02\x03\x01\x09\x01\x01a\x01v\x01\x00\x01\x01o\x01\x01e\x01\x03\x01\x01x\x04\x05\x06\x07\0\0\0\0\0";
         assert_eq!(postcard::to_vec(&record).unwrap(), bytes);
         assert_eq!(postcard::to_vec(&Binding { name: "w".into(), guest: GuestId(5) }).unwrap(), b"\x01w\x05");
         assert_eq!(GuestId::of("").to_string(), "a6a1f9f5b94913af");

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 pub mod announce;
+mod attempts;
 pub mod backup_guests;
 pub mod backup_tasks;
 pub mod budget;
@@ -30,6 +31,7 @@ pub mod replicas;
 pub mod report;
 pub mod reservations;
 pub mod reserve;
+pub mod restarts;
 mod revisions;
 pub mod rpc;
 mod rule;

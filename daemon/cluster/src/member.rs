@@ -71,6 +71,13 @@ impl Member {
         self.group.status().borrow().leader == Some(self.group.replica())
     }
 
+    /// The nodes whose replicas vote.
+    pub fn voters(&self) -> std::collections::BTreeSet<NodeId> {
+        let status = self.group.status();
+        let status = status.borrow();
+        status.configuration.voters.iter().filter_map(|voter| Some(status.members.get(voter)?.node)).collect()
+    }
+
     /// The metadata as this replica knows it, which may be stale.
     pub fn view(&self) -> Arc<MetaState> {
         self.group.view()

@@ -33,6 +33,7 @@ pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
     suspicions(before, now, &changed, &mut reported);
     clones(before, now, &mut reported);
     cluster_key(before, now, &mut reported);
+    crate::guests::restart_status::events(before, now, &mut reported);
     if !is_same_cluster {
         crate::backups::status::events(before, now, &mut reported);
     }

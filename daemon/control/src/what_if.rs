@@ -91,6 +91,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         moves: served_by(facts, asked),
         no_rebuild: check_without(facts, &devices).err().map(|error| error.to_string()),
         quorum: Some(survival.quorum.holds && facts.metadata_answers),
+        guests: crate::guests::restart_status::outlook(facts, asked, &volumes),
         volumes,
         filling_pools,
     }

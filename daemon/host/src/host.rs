@@ -509,6 +509,7 @@ impl Host {
         report.backups = self.daemon.scheduler.progress();
         report.frozen_guests = self.daemon.scheduler.frozen_guests();
         report.unread_guests = self.daemon.scheduler.unread_guests();
+        report.standing = self.daemon.scheduler.reported_standing();
         report.lacks_io_uring = self.backend() == "threads";
         report.memory = Some(self.budget.status());
         report.workers = Some(self.member.env.workers().max(1));

@@ -19,6 +19,7 @@
 pub use host::problems::problem_check_interval;
 mod access;
 mod certificates;
+pub mod deputy;
 pub mod dev;
 mod embedded;
 pub mod events;

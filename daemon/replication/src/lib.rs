@@ -34,6 +34,7 @@ mod source;
 pub mod space;
 pub mod status;
 mod store;
+pub mod takeover;
 mod tasks;
 #[cfg(test)]
 mod tests;

@@ -5,6 +5,7 @@ use crate::invitation::Invitation;
 use crate::protocol::Request;
 use crate::records::{Invited, Named, Peer};
 use crate::site::{REPLY_WITHIN, Site, key_of};
+use crate::takeover::Takeover;
 use crate::{Result, invalid, refused};
 use raft_meta::{MetaState, Name, Transaction};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -145,16 +146,20 @@ fn store(
         check_addresses(addresses)?;
         peer.addresses.clone_from(addresses);
     }
+    let mut takeover = Takeover::of(view, name);
+    takeover.change(change)?;
+    takeover.set(view, records, name);
     peer.put(view, records, name);
-    Ok(info(view, name, peer))
+    Ok(info(view, name, peer, takeover))
 }
 
 /// Ends the access of a peer. Its groups stay.
 pub fn remove(view: &MetaState, records: &mut Transaction, name: &str) -> Result<()> {
+    Takeover::default().set(view, records, name);
     Peer::find(view, name).map(|_| Peer::delete(view, records, name))
 }
 
-fn info(view: &MetaState, name: &str, peer: Peer) -> SiteInfo {
+fn info(view: &MetaState, name: &str, peer: Peer, takeover: Takeover) -> SiteInfo {
     SiteInfo {
         name: name.to_owned(),
         is_paired: peer.key.is_some(),
@@ -163,11 +168,13 @@ fn info(view: &MetaState, name: &str, peer: Peer) -> SiteInfo {
         accepts_groups: peer.accepts_groups,
         pool: peer.pool.and_then(|pool| Some(view.pools.get(&pool)?.name.to_string())),
         limit_bytes: peer.limit,
+        networks: takeover.networks,
+        accepts_handovers: takeover.accepts_handovers,
         error: peer.fault.map(|fault| fault.message),
     }
 }
 
 /// All peers.
 pub fn list(view: &MetaState) -> Vec<SiteInfo> {
-    Peer::all(view).map(|(name, peer)| info(view, name, peer)).collect()
+    Peer::all(view).map(|(name, peer)| info(view, name, peer, Takeover::of(view, name))).collect()
 }

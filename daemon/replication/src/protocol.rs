@@ -94,6 +94,26 @@ pub(crate) struct Summary {
     pub epoch: u64,
     pub settings: Settings,
     pub fault: Option<String>,
+    /// A replica sends none, nor does release 0.3.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub startup: Option<Startup>,
+    /// The sender starts the guests that its peer hands over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_handovers: bool,
+}
+
+/// What a site says of a group's guest. It is also stored, so a changed field is a changed format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Startup {
+    pub order: u16,
+    pub runs: bool,
+    pub handover: Option<Handover>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Handover {
+    pub number: u64,
+    pub starts: bool,
 }
 
 impl Summary {

@@ -1,8 +1,10 @@
 //! Accepts the connections of other sites.
 
-use crate::records::{Named, Peer};
+use crate::records::{Group, Named, Peer, Role};
 use crate::site::{Site, key_of};
-use crate::source;
+use crate::{source, watch};
+use std::time::Duration;
+use xsan_types::VolumeId;
 use std::mem::DropGuard;
 use std::sync::{Arc, Weak};
 use xsan_env::Mutex;
@@ -12,6 +14,8 @@ use xsan_wire::site::{Channel, SiteKey, SiteService};
 /// The connections of peers, and those of clusters that can only show an invitation. Further ones are closed.
 const CONNECTIONS_MAX: usize = 256;
 const STRANGERS_MAX: usize = 8;
+/// A peer that does not respond sooner prevents no restart.
+const ASKS_FOR: Duration = Duration::from_secs(3);
 
 /// Whether it is that of a peer, a token that its task holds while it runs, and that task.
 type Connection = (bool, Weak<()>, AbortOnDrop);
@@ -23,10 +27,27 @@ pub struct Replicator {
     connections: Mutex<Option<Vec<Connection>>>,
 }
 
+/// Why a guest with these volumes must not be restarted: the other site has taken over while this one was down.
+async fn veto(site: Site, volumes: Vec<VolumeId>) -> Option<String> {
+    let (member, view) = (site.member(), site.member().view());
+    let name = volumes.iter().find_map(|volume| view.replicated(*volume))?.group;
+    let peer = Group::get(&view, &name).ok()??.peer;
+    member.env.timeout(ASKS_FOR, watch::poll(&site, &peer)).await;
+    let group = Group::get(&member.view(), &name).ok()??;
+    let has_taken_over = group.seen.is_some_and(|seen| seen.role == Role::Primary && seen.epoch > group.epoch);
+    has_taken_over.then(|| format!("site {peer} has taken group {name} over; run `xsan replication handover` here"))
+}
+
 impl Replicator {
     /// It does nothing until it runs.
     pub fn new(site: Site) -> Arc<Self> {
-        Arc::new(Self { site, connections: Mutex::default() })
+        let this = Arc::new(Self { site, connections: Mutex::default() });
+        let weak = Arc::downgrade(&this);
+        this.site.scheduler.set_veto(Box::new(move |volumes| {
+            let site = weak.upgrade().map(|this| this.site.clone());
+            Box::pin(async move { veto(site?, volumes).await })
+        }));
+        this
     }
 
     /// What the administrative operations need.

@@ -225,7 +225,7 @@ fn peer_problem(view: &MetaState, name: &str, peer: Peer) -> Option<Problem> {
     let roles = Vec::from_iter(Group::all(view).filter(|(_, group)| group.peer == name).map(|(_, group)| group.role));
     let advice = match roles.iter().any(|role| role.is_replica()) {
         _ if peer.is_reached || roles.is_empty() => return None,
-        true => format!("{check}; if it is lost, take over with `{}`", command!("replication promote GROUP --force")),
+        true => format!("{check}; if it is lost, take over with `{}`", command!("replication failover --force")),
         false => format!("{check}; replication then continues by itself"),
     };
     let message = format!("{message}, which stops the replication of {}", counted(roles.len(), "group"));

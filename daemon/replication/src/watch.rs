@@ -85,6 +85,7 @@ pub(crate) async fn poll(site: &Site, peer: &str) -> Result<Option<ClusterError>
     for summary in summaries.iter().filter(|it| !it.role.is_replica() && own.iter().all(|(_, own)| own.id != it.id)) {
         outcome = outcome.and(create_replica(site, peer, summary).await);
     }
+    crate::takeover::receive(site.member(), peer, &summaries).await?;
     Ok(outcome.err())
 }
 

@@ -61,7 +61,7 @@ impl Scheduler {
                 hypervisor.describe(self.member.newest_view().await?, vec![domain], detail == Detail::WithFiles);
             described.await?.pop().ok_or_else(no_response)?
         };
-        let found = describing.await;
+        let found = describing.await.map(|guest| Guest { boot: self.boot(), ..guest });
         Some(found.and_then(|guest| match detail == Detail::WithVolumes && guest.volumes.is_empty() {
             true => Err(ApiError::new(ErrorKind::Invalid, format!("guest {} has no volume", guest.name), "")),
             false => Ok(guest),
@@ -93,6 +93,11 @@ impl Scheduler {
         self.member.own().or_else(|| self.member.view().data_nodes().map(|node| node.id).min()).unwrap_or_default()
     }
 
+    /// Identifies the present boot of this host, and is never 0.
+    pub(crate) fn boot(&self) -> u64 {
+        xsan_cluster::guests::GuestId::of(&self.member.env.boot_id().to_string()).0 | 1
+    }
+
     /// The online hosts that can have guests.
     pub(crate) fn hosts(&self) -> Vec<NodeId> {
         let (view, here) = (self.member.view(), self.here());
@@ -101,7 +106,7 @@ impl Scheduler {
     }
 
     /// Sends a request to another host, or has `handler` serve it on this one.
-    async fn ask<T, R: Request<Response = Result<T, ApiError>>, F: Future<Output = Option<R::Response>>>(
+    pub(crate) async fn ask<T, R: Request<Response = Result<T, ApiError>>, F: Future<Output = Option<R::Response>>>(
         &self,
         node: NodeId,
         (request, timeout): (R, Duration),

@@ -10,8 +10,9 @@
 //! | `points`, `state` | recovery points that stay in the cluster |
 //! | `attempt`, `retention`, `verifier`, `evidence` | those that are backups |
 //! | `repositories`, `restore` | the repositories that jobs use, and the restore of a guest from one |
+//! | `restarts`, `restart_state` | restarts the guests of failed hosts |
 //! | `sources`, `inspection` | open and check the sources of instant restores and imports |
-//! | `runner`, `system`, `hypervisor` | the interfaces to repositories and guests, and their implementations outside the simulator |
+//! | `runner`, `system`, `hypervisor`, `power` | the interfaces to repositories and guests, and their implementations outside the simulator |
 #![forbid(unsafe_code)]
 
 mod attempt;
@@ -24,7 +25,10 @@ mod inspection;
 mod leader;
 mod meter;
 mod points;
+mod power;
 mod repositories;
+mod restart_state;
+mod restarts;
 mod restore;
 mod retention;
 mod run;
@@ -41,14 +45,20 @@ mod verifier;
 mod watcher;
 
 pub use cut::Selected;
+pub use power::LibvirtPower;
 pub use inspection::Inspected;
 pub use meter::Meter;
 pub use points::Author;
 pub use repositories::NamedRepository;
+pub use restarts::arrivals::Arrival;
+pub use restarts::{AskStanding, lease};
 pub use retention::Retention;
-pub use runner::{Destination, Hypervisor, Pending, Repository, Runner, Snapshots, Verified};
+pub use runner::{Destination, Hypervisor, Pending, Power, Repository, Runner, Snapshots, Verified};
 pub use scheduler::{Scheduler, Task};
 pub use state::State;
 pub use system::SystemRunner;
 pub use watcher::Found;
 pub use xsan_backup_client::described_by;
+pub use xsan_backup_client::{StoredGuest, admit};
+pub use xsan_virt::needs::DRILL_NETWORK;
+pub use xsan_virt::power::Action;

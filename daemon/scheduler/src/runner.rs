@@ -7,11 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 use xsan_api::{ApiError, VerifyDepth};
 use xsan_backup::{BackupId, Consistency, OnProgress};
-use xsan_backup_client::{Guest, Location};
+use xsan_backup_client::{Guest, Location, StoredGuest};
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::points::Point;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::VolumeId;
+use xsan_virt::needs::Need;
+use xsan_virt::power::Action;
 
 /// An operation on a repository. Dropping it cancels the operation.
 pub type Pending<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
@@ -57,12 +59,30 @@ pub trait Runner: Send + Sync + 'static {
     fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>>;
     /// The hypervisor of this host.
     fn hypervisor(&self) -> &dyn Hypervisor;
+    /// The same for restarts.
+    fn power(&self) -> &dyn Power;
     /// The daemon's own admin socket. A simulated host has none.
     fn admin_socket(&self) -> Option<&Path>;
     /// Where freezes are recorded.
     fn node_dir(&self) -> Option<&Path> {
         self.admin_socket()?.parent()
     }
+}
+
+/// What restarts need of the hypervisor.
+pub trait Power: Send + Sync {
+    /// The UUIDs of the guests that have a process.
+    fn active(&self) -> Pending<'_, Vec<String>>;
+    /// See [`xsan_virt::power::act`].
+    fn act<'a>(&'a self, uuid: &'a str, action: Action) -> Pending<'a, ()>;
+    /// The memory of this host, in bytes.
+    fn memory_bytes(&self) -> Pending<'_, u64>;
+    /// Fails unless this host has what a guest needs.
+    fn check<'a>(&'a self, need: &'a Need) -> Pending<'a, ()>;
+    /// A number that changes with the UEFI variables and the TPM state of a guest.
+    fn files_stamp(&self, definition: String) -> BoxFuture<'_, u64>;
+    /// Defines a guest with its files, in place of whatever this host has left of it.
+    fn install(&self, guest: StoredGuest) -> Pending<'_, ()>;
 }
 
 /// The guests of this host. One that it does not have is the error `NotFound`.

@@ -1,6 +1,7 @@
 //! The state that the modules of this crate share.
 
 use crate::meter::Meter;
+use crate::restart_state::Restarts;
 use crate::runner::Runner;
 use crate::thaws::Thawer;
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ pub struct Scheduler {
     pub(crate) runner: OnceLock<Arc<dyn Runner>>,
     pub(crate) thawer: Arc<Thawer>,
     pub(crate) scans: Scans,
+    pub(crate) restarts: Restarts,
     /// The tasks that an earlier process of this node was running.
     pub(crate) inherited: Vec<Task>,
     /// A task owns its meter.
@@ -69,6 +71,7 @@ impl Scheduler {
         let member = serving.member().clone();
         let (thawer, inherited) = (Arc::new(Thawer::new(&member.env)), Task::assigned(&member));
         Self {
+            restarts: Restarts::new(member.env.now()),
             member,
             serving: Arc::clone(serving),
             runner: OnceLock::new(),

@@ -1,7 +1,8 @@
 //! Runs backups with this host's mounts, credentials and key files. It reads snapshots through the daemon's own sockets.
 
+use crate::power::LibvirtPower;
 use crate::retention::Retention;
-use crate::runner::{Destination, Hypervisor, Pending, Repository, Runner, Snapshots, Verified};
+use crate::runner::{Destination, Hypervisor, Pending, Power, Repository, Runner, Snapshots, Verified};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -83,6 +84,7 @@ type KnownStatus = (Arc<raft_meta::MetaState>, Arc<xsan_api::ClusterStatus>);
 pub struct SystemRunner {
     pub(crate) env: Env,
     pub(crate) admin_socket: PathBuf,
+    power: LibvirtPower,
     cluster: ClusterId,
     key_reads: Arc<Semaphore>,
     pub(crate) status: tokio::sync::Mutex<Option<KnownStatus>>,
@@ -93,6 +95,7 @@ impl SystemRunner {
     pub fn new(env: &Env, cluster: ClusterId, admin_socket: PathBuf) -> Self {
         Self {
             env: env.clone(),
+            power: LibvirtPower(Client::new(env.clone(), admin_socket.clone())),
             admin_socket,
             cluster,
             key_reads: Arc::new(Semaphore::new(KEY_READS_MAX)),
@@ -131,6 +134,10 @@ impl Runner for SystemRunner {
 
     fn hypervisor(&self) -> &dyn Hypervisor {
         self
+    }
+
+    fn power(&self) -> &dyn Power {
+        &self.power
     }
 
     fn admin_socket(&self) -> Option<&Path> {

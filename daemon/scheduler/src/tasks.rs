@@ -31,8 +31,9 @@ impl Scheduler {
         let thaws = runner.node_dir().map(|dir| Arc::clone(&self.thawer).run(dir.to_owned()));
         let (this, thaws) = (Arc::clone(self), futures::future::OptionFuture::from(thaws));
         self.member.env.spawn("schedules", async move {
-            futures::future::join4(
+            futures::future::join5(
                 leader::run(member),
+                Box::pin(Arc::clone(&this).restart_guests()),
                 thaws,
                 Box::pin(this.watch()),
                 Box::pin(this.check_repositories()),

@@ -14,11 +14,14 @@ use xsan_backup_client::Guest;
 use xsan_cluster::ClusterError;
 use xsan_cluster::backup_tasks::message;
 use xsan_cluster::guests::{Definition, GuestId, GuestRecord, Parts};
-use xsan_cluster::maps::node_name;
+use xsan_cluster::maps::{answers, node_name};
+use xsan_cluster::restarts::Rules;
 use xsan_control::guests::garbage;
 use xsan_control::guests::records::{self, Sighting, is_on};
+use xsan_control::guests::restarts;
 use xsan_env::Moment;
 use xsan_types::{ErrorKind, NodeId};
+use xsan_virt::needs::Needs;
 
 const SCAN_EVERY: Duration = Duration::from_secs(60);
 /// How often the times of the hypervisor's directories are compared.
@@ -69,7 +72,22 @@ fn sighting(guest: &Guest) -> Sighting {
         (true, true) => GuestState::Paused,
         (true, false) => GuestState::Running,
     };
-    Sighting { name: guest.name.clone(), is_proxmox: guest.is_proxmox, state, parts }
+    let (memory_bytes, needs) = needs_of(&guest.definition);
+    Sighting {
+        name: guest.name.clone(),
+        is_proxmox: guest.is_proxmox,
+        state,
+        parts,
+        boot: guest.boot,
+        memory_bytes,
+        needs,
+    }
+}
+
+/// The memory of a guest of libvirt, and a hash of its other needs.
+pub(crate) fn needs_of(definition: &str) -> (u64, u64) {
+    let Needs { memory_bytes, others } = Needs::of(definition).unwrap_or_default();
+    (memory_bytes, GuestId::of(&format!("{others:?}")).0)
 }
 
 fn is_overtaken<T>(result: &Result<T, ClusterError>) -> bool {
@@ -87,13 +105,26 @@ impl Scheduler {
         guest: Option<&Guest>,
     ) -> Result<(), ClusterError> {
         let (now_millis, new) = (self.member.time().millis, guest.map(sighting));
+        let boot = guest.map_or_else(|| if self.member.is(node) { self.boot() } else { 0 }, |guest| guest.boot);
         let change = |view: &MetaState, changes: &mut Transaction| {
-            let record = match (GuestRecord::of(view, id), new.clone()) {
+            let mut old = GuestRecord::of(view, id);
+            if old.as_ref().is_some_and(|it| it.restart.former.contains(&node)) {
+                return;
+            }
+            if let Some(crashed) =
+                old.as_ref().filter(|it| it.restart.is_guarded() && records::has_crashed(it, node, boot))
+                && guest.is_none_or(|guest| !guest.is_active)
+                && let Some(order) = Rules::of(view).order(view, id, crashed)
+            {
+                old = Some(restarts::lost(crashed.clone(), order, now_millis));
+            }
+            let record = match (old, new.clone()) {
                 (old, Some(new)) => Some(records::seen(view, old, node, new)),
                 (old, None) => old.map(|old| records::gone(old, node, now_millis)),
             };
             GuestRecord::set(view, changes, id, record.as_ref());
-            if let Some(guest) = guest.filter(|_| record.is_some_and(|it| it.node == node)) {
+            if let Some(guest) = guest.filter(|_| record.is_some_and(|it| it.node == node && !it.restart.is_imported()))
+            {
                 Definition::set(view, changes, id, Some(&guest.definition));
             }
         };
@@ -122,6 +153,7 @@ impl Scheduler {
         if self.member.is(node) && !names.is_empty() {
             guests =
                 self.hypervisor().ok_or_else(no_response)?.describe(Arc::clone(&before), names.clone(), false).await?;
+            guests.iter_mut().flatten().for_each(|guest| guest.boot = self.boot());
         }
         for name in &names[guests.len().min(names.len())..] {
             guests.push(self.describe_on(node, name, Detail::Any).await);
@@ -339,7 +371,14 @@ impl Scheduler {
         let (env, mut last) = (&self.member.env, None::<(Moment, Option<u64>)>);
         let Some(hypervisor) = self.hypervisor() else { return };
         loop {
-            let stamp = hypervisor.stamp().await;
+            // This host may be the destination of a migration whose source has only now left, or failed.
+            let view = self.member.view();
+            let rivals = GuestRecord::all(&view).filter(|(_, it)| it.others.contains_key(&self.here()));
+            let rivals =
+                rivals.filter(|(_, it)| !it.is_active() || view.node(it.node).is_none_or(|node| !answers(node.state)));
+            let rivals = rivals.fold(0, |all, (id, _)| all ^ id.0);
+            drop(view);
+            let stamp = hypervisor.stamp().await.map(|stamp| stamp ^ rivals);
             let is_due = last.is_none_or(|(at, _)| env.now().since(at) >= SCAN_EVERY);
             if is_due || last.is_some_and(|(_, known)| known != stamp) {
                 last = Some((env.now(), stamp));

@@ -73,7 +73,7 @@ impl Standby {
     }
 
     /// The source of an earlier migration may have been fenced by this host's address. A guest that migrates here does not run here.
-    async fn unfence_this_host(&self, volume: VolumeId) -> Result<(), ClusterError> {
+    pub(crate) async fn unfence_this_host(&self, volume: VolumeId) -> Result<(), ClusterError> {
         let (member, view) = (&self.ownership.member, self.ownership.member.view());
         let address =
             member.own().and_then(|own| cluster_address(&view, own)).map(|it| format!("{ADDRESS_PREFIX}{it}"));

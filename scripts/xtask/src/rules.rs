@@ -31,7 +31,7 @@ const UNSAFE_IN: &[&str] = &[
     "libs/env/",
     "virt/src/lib.rs",
     "virt/src/libvirt/events.rs",
-    "virt/src/libvirt/filesystems.rs",
+    "virt/src/libvirt/unbound.rs",
     "tests/launcher/",
     "benches/",
 ];

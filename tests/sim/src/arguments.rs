@@ -2,7 +2,7 @@
 
 use crate::daemons::{
     Case, Feature, Features, LASTING, simulate_guests, simulate_hold, simulate_images, simulate_passing_faults,
-    simulate_site_flaws, simulate_site_step, simulate_sites,
+    simulate_restarts, simulate_site_flaws, simulate_site_step, simulate_sites,
 };
 use crate::{Canary, Failure, Options, Report};
 use std::time::Duration;
@@ -14,6 +14,8 @@ xsan-sim: deterministic simulation of an XSAN cluster
 Modes (default: storage nodes, metadata and gateways):
   --daemons        Simulate complete daemons, including membership and failover. Each seed draws its features
   --guests         Simulate complete daemons that protect guests which are edited, renamed and migrated
+  --restarts       Simulate complete daemons that restart the guests of dead, frozen and isolated hosts
+  --needless       Check that no single fault of --liveness restarts a guest without need
   --hold           Simulate complete daemons whose feature version is held, and then finalized
   --passing        Simulate complete daemons whose data disks and system disks fail for a while
   --sites          Simulate two clusters that replicate a group and fail over
@@ -49,7 +51,7 @@ For the default mode and --daemons:
   --idle           Run only seeds with idle volumes (not with --daemons)
   --features LIST  Run these features instead of drawing them, such as `witness,mapped` or `none` (only with --daemons)
 
-For --liveness:
+For --liveness and, except for --lasts, --needless:
   --cases TEXT     Run only the cases whose names contain TEXT, such as `seven/`, `frozen` or `three/cut:1-2`
   --lasts S        Let each fault last for S simulated seconds (default: 720)
 ";
@@ -68,6 +70,8 @@ pub enum Mode {
     Scenario(Run, &'static str),
     /// The cases of liveness.
     Liveness,
+    /// The same faults, under guests whose restarts are on.
+    Needless,
     /// The costs of a large cluster.
     Scale {
         /// Its hosts.
@@ -160,6 +164,8 @@ impl Arguments {
         match word {
             "--daemons" => self.mode = Mode::Daemons,
             "--guests" => self.mode = Mode::Scenario(simulate_guests, "--guests"),
+            "--restarts" => self.mode = Mode::Scenario(simulate_restarts, "--restarts"),
+            "--needless" => self.mode = Mode::Needless,
             "--hold" => self.mode = Mode::Scenario(simulate_hold, "--hold"),
             "--passing" => self.mode = Mode::Scenario(simulate_passing_faults, "--passing"),
             "--sites" => self.mode = Mode::Scenario(simulate_sites, "--sites"),
@@ -240,6 +246,7 @@ impl Arguments {
             Mode::Daemons => search("--daemons", &format!("--daemons {WORK} --faults --full --features")),
             Mode::Scenario(_, option) => search(option, &format!("{option} --faults")),
             Mode::Liveness => fixed("--liveness", "--cases --lasts --seed --keep-going --trace --logs"),
+            Mode::Needless => fixed("--needless", "--cases --seed --keep-going --trace --logs"),
             Mode::Scale { .. } => fixed("--scale", "--seed --logs"),
             Mode::Canaries if canary == Canary::Off => fixed("--canaries", "--seeds --from"),
             Mode::Canaries => fixed("--canary", "--seeds --from"),

@@ -11,7 +11,7 @@ mod hardware_command;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use xsan_sim::arguments::{Arguments, HELP, Mode, all_canaries};
-use xsan_sim::daemons::{Coverage, Longest, simulate_features, simulate_liveness};
+use xsan_sim::daemons::{Coverage, Longest, simulate_features, simulate_liveness, simulate_needless_restarts};
 use xsan_sim::{Canary, Dice, Failure, Options, Report, Shape, first_seen, simulate};
 
 /// A long hunt says how far it is.
@@ -39,24 +39,33 @@ fn check_liveness(arguments: &Arguments) -> ExitCode {
     let (began, mut cases, mut failures) = (Instant::now(), 0, 0);
     for &case in &arguments.cases {
         cases += 1;
-        match simulate_liveness(case, seed, arguments.lasts, arguments.options.print) {
-            Ok(Longest { pause, start }) => {
+        let (mode, outcome) = match arguments.mode {
+            Mode::Needless => (
+                "--needless".to_owned(),
+                simulate_needless_restarts(case, seed, arguments.options.print).map(|()| None),
+            ),
+            _ => (
+                format!("--liveness --lasts {seconds}"),
+                simulate_liveness(case, seed, arguments.lasts, arguments.options.print).map(Some),
+            ),
+        };
+        match outcome {
+            Ok(None) => {}
+            Ok(Some(Longest { pause, start })) => {
                 let (name, pause, start) = (case.to_string(), pause.as_secs_f64(), start.as_secs_f64());
                 println!("{name:22} longest request {pause:.2} s, longest start {start:.2} s");
             }
             Err(failure) => {
                 failures += 1;
                 println!("FAILED {case}: {}", failure.what);
-                println!(
-                    "  to reproduce: xsan-sim --liveness --cases {case} --seed {seed:#x} --lasts {seconds} --trace"
-                );
+                println!("  to reproduce: xsan-sim {mode} --cases {case} --seed {seed:#x} --trace");
                 if !arguments.keep_going {
                     break;
                 }
             }
         }
     }
-    println!("{cases} cases of {seconds} s, {failures} failed, {:.1?}", began.elapsed());
+    println!("{cases} cases, {failures} failed, {:.1?}", began.elapsed());
     if failures > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
@@ -124,7 +133,7 @@ fn main() -> ExitCode {
     match arguments.mode {
         Mode::Canaries => break_rules(arguments.options.canary, arguments.from, arguments.seeds),
         Mode::Scale { hosts, volumes } => count_costs(arguments.seed.unwrap_or(1), hosts, volumes),
-        Mode::Liveness => check_liveness(&arguments),
+        Mode::Liveness | Mode::Needless => check_liveness(&arguments),
         Mode::Storage | Mode::Daemons | Mode::Scenario(..) => search(&arguments),
     }
 }

@@ -115,6 +115,22 @@ fn every_recovery_point_is_an_instant_of_its_guest() {
     assert!(report.writes > 20 && report.reads > 6, "too little happened: {report:?}");
 }
 
+#[test]
+fn the_guests_of_a_failed_host_run_exactly_once() {
+    let report = xsan_sim::daemons::simulate_restarts(1, Options { faults: 2, ..SMALL })
+        .unwrap_or_else(|failure| panic!("{failure}\nagain: cargo xtask sim --restarts --seed 1 --faults 2 --trace"));
+    assert!(report.takeovers > 5, "no guest was restarted: {report:?}");
+}
+
+#[test]
+fn only_the_isolation_of_a_host_restarts_its_guest() {
+    for name in ["three/killed:1", "three/cut:1-2", "witness/isolated:2"] {
+        let case = xsan_sim::daemons::Case::matching(name).next().expect("a case");
+        xsan_sim::daemons::simulate_needless_restarts(case, 1, false)
+            .unwrap_or_else(|failure| panic!("{name}: {failure}"));
+    }
+}
+
 fn site_flaws(case: u64) {
     xsan_sim::daemons::simulate_site_flaws(case, Options::default()).unwrap_or_else(|failure| panic!("{failure}"));
 }

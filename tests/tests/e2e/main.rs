@@ -73,6 +73,7 @@ mod power_cuts;
 mod proxmox;
 mod qemu;
 mod recover;
+mod recoveries;
 mod reference;
 mod remote;
 mod replicas;

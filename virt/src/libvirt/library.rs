@@ -1,6 +1,7 @@
 //! [`Libvirt`] through libvirt's library. Its calls block, so they run on the runtime's blocking threads.
 
-use super::{Libvirt, Scope, State, Versions, events, filesystems, no_such_guest, unreachable};
+use super::{HELD, Libvirt, Order, Scope, State, Versions, events, no_such_guest, unbound, unreachable};
+use crate::needs::Machine;
 use crate::{Error, error};
 use futures::stream::BoxStream;
 use std::sync::Arc;
@@ -111,11 +112,11 @@ impl Libvirt for Arc<Connection> {
     }
 
     async fn freeze(&self, domain: &str) -> Result<u32, Error> {
-        on_domain(self, domain, "", |domain, _| filesystems::freeze(domain)).await
+        on_domain(self, domain, "", |domain, _| unbound::freeze(domain)).await
     }
 
     async fn thaw(&self, domain: &str) -> Result<u32, Error> {
-        on_domain(self, domain, "", |domain, _| filesystems::thaw(domain)).await
+        on_domain(self, domain, "", |domain, _| unbound::thaw(domain)).await
     }
 
     async fn attach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error> {
@@ -131,8 +132,57 @@ impl Libvirt for Arc<Connection> {
         on_domain(self, domain, target, move |domain, target| domain.block_resize(target, bytes, flags).map(drop)).await
     }
 
-    async fn resume(&self, domain: &str) -> Result<(), Error> {
-        on_domain(self, domain, "", |domain, _| domain.resume().map(drop)).await
+    async fn order(&self, domain: &str, order: Order) -> Result<(), Error> {
+        let give = move |domain: &Domain, _: &str| {
+            let (kind, live) = (sys::VIR_DOMAIN_METADATA_ELEMENT.cast_signed(), sys::VIR_DOMAIN_AFFECT_LIVE);
+            match order {
+                Order::Start => domain.create().map(drop),
+                Order::Pause => domain.suspend().map(drop),
+                Order::Resume => domain.resume().map(drop),
+                Order::Destroy => domain.destroy(),
+                Order::Undefine => domain.undefine_flags(
+                    sys::VIR_DOMAIN_UNDEFINE_KEEP_NVRAM
+                        | sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE
+                        | sys::VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA
+                        | sys::VIR_DOMAIN_UNDEFINE_CHECKPOINTS_METADATA,
+                ),
+                Order::Delete => domain.undefine_flags(sys::VIR_DOMAIN_UNDEFINE_NVRAM),
+                Order::ShutDown => domain.shutdown().map(drop),
+                Order::Ping => domain.get_time(0).map(drop),
+                Order::Mark => domain.set_metadata(kind, Some("<held/>"), Some("xsan"), Some(HELD), live).map(drop),
+                Order::Unmark => domain.set_metadata(kind, None, None, Some(HELD), live).map(drop),
+            }
+        };
+        on_domain(self, domain, "", give).await
+    }
+
+    async fn active(&self) -> Result<Vec<String>, Error> {
+        let flags = sys::VIR_CONNECT_LIST_DOMAINS_ACTIVE;
+        call(self, move |connect| connect.list_all_domains(flags)?.iter().map(Domain::get_uuid_string).collect()).await
+    }
+
+    async fn networks(&self) -> Result<Vec<String>, Error> {
+        call(self, Connect::list_networks).await
+    }
+
+    async fn create_network(&self, xml: &str) -> Result<(), Error> {
+        let xml = xml.to_owned();
+        call(self, move |connect| virt::network::Network::create_xml(connect, &xml).map(drop)).await
+    }
+
+    async fn memory_bytes(&self) -> Result<u64, Error> {
+        call(self, |connect| Ok(connect.get_node_info()?.memory.saturating_mul(1024))).await
+    }
+
+    async fn check_machine(&self, machine: &Machine) -> Result<(), Error> {
+        let wanted = machine.clone();
+        let check = move |connect: &Connect| {
+            let [emulator, architecture, machine, kind] =
+                [&wanted.emulator, &wanted.architecture, &wanted.machine, &wanted.kind].map(Option::as_deref);
+            connect.get_domain_capabilities(emulator, architecture, machine, kind, 0)?;
+            wanted.cpu.as_ref().map_or(Ok(()), |_| unbound::compare_cpu(connect, &wanted))
+        };
+        call(self, check).await
     }
 
     async fn monitor(&self, domain: &str, command: &str) -> Result<String, Error> {

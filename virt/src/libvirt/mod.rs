@@ -3,9 +3,9 @@
 #[cfg(feature = "libvirt")]
 mod events;
 #[cfg(feature = "libvirt")]
-mod filesystems;
-#[cfg(feature = "libvirt")]
 mod library;
+#[cfg(feature = "libvirt")]
+mod unbound;
 #[cfg(not(feature = "libvirt"))]
 mod virsh;
 
@@ -14,9 +14,13 @@ pub use library::{connect, define, open, rename};
 #[cfg(not(feature = "libvirt"))]
 pub use virsh::{connect, define, rename};
 
+use crate::needs::Machine;
 use crate::{Error, error};
 use futures::stream::BoxStream;
 use xsan_types::ErrorKind::{NotFound, Unavailable};
+
+/// The namespace of the element that marks a held guest in its live definition. It ends with the guest's process.
+pub(crate) const HELD: &str = "urn:xsan:held";
 
 /// A connection to libvirt. `domain` is the name, ID or UUID of a guest.
 #[allow(async_fn_in_trait, reason = "only the futures that the daemon awaits must be `Send`")]
@@ -43,12 +47,47 @@ pub trait Libvirt {
     async fn detach_device(&self, domain: &str, xml: &str, scope: Scope) -> Result<(), Error>;
     /// Notifies a running guest of the new size of a disk.
     async fn resize_disk(&self, domain: &str, target: &str, bytes: u64) -> Result<(), Error>;
-    /// Resumes a paused guest.
-    async fn resume(&self, domain: &str) -> Result<(), Error>;
+    /// Changes the state of a guest.
+    fn order(&self, domain: &str, order: Order) -> impl Future<Output = Result<(), Error>> + Send;
+    /// The UUIDs of the guests that have a process.
+    fn active(&self) -> impl Future<Output = Result<Vec<String>, Error>> + Send;
+    /// The names of the active networks.
+    fn networks(&self) -> impl Future<Output = Result<Vec<String>, Error>> + Send;
+    /// Starts a network that has no persistent definition.
+    fn create_network(&self, xml: &str) -> impl Future<Output = Result<(), Error>> + Send;
+    /// The memory of the host, in bytes.
+    fn memory_bytes(&self) -> impl Future<Output = Result<u64, Error>> + Send;
+    /// Fails unless the host can run such a machine.
+    fn check_machine(&self, machine: &Machine) -> impl Future<Output = Result<(), Error>> + Send;
     /// Sends a QMP command to the guest's QEMU, and returns the response.
-    async fn monitor(&self, domain: &str, command: &str) -> Result<String, Error>;
+    fn monitor(&self, domain: &str, command: &str) -> impl Future<Output = Result<String, Error>> + Send;
     /// Yields when the state of a guest may have changed, and ends when the connection is lost.
     async fn events(&self) -> Result<BoxStream<'static, ()>, Error>;
+}
+
+/// One call of libvirt that changes a guest.
+#[derive(Clone, Copy, Debug)]
+pub enum Order {
+    /// `virsh start`
+    Start,
+    /// `virsh suspend`
+    Pause,
+    /// `virsh resume`
+    Resume,
+    /// `virsh destroy`
+    Destroy,
+    /// `virsh undefine`, also of a guest that has saved memory, snapshots or checkpoints.
+    Undefine,
+    /// `virsh undefine --nvram`
+    Delete,
+    /// `virsh shutdown`
+    ShutDown,
+    /// `virsh domtime`, which needs the guest agent.
+    Ping,
+    /// Marks the live definition as held.
+    Mark,
+    /// Removes that mark.
+    Unmark,
 }
 
 /// Where a change to a guest applies.

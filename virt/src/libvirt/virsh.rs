@@ -1,6 +1,7 @@
 //! [`Libvirt`] through `virsh`, for builds that do not link libvirt's library.
 
-use super::{Libvirt, Scope, State, Versions, no_such_guest, unreachable};
+use super::{HELD, Libvirt, Order, Scope, State, Versions, no_such_guest, unreachable};
+use crate::needs::Machine;
 use crate::{Error, error};
 use futures::stream::{self, BoxStream, StreamExt};
 use std::process::Stdio;
@@ -34,8 +35,7 @@ impl Libvirt for Virsh {
     }
 
     async fn domains(&self) -> Result<Vec<String>, Error> {
-        let output = run(&["list", "--all", "--name"], "").await?;
-        Ok(output.lines().map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect())
+        list(&["list", "--all", "--name"]).await
     }
 
     async fn state(&self, domain: &str) -> Result<State, Error> {
@@ -75,8 +75,59 @@ impl Libvirt for Virsh {
         run(&["blockresize", "--domain", domain, "--path", target, "--size", &format!("{bytes}B")], "").await.map(drop)
     }
 
-    async fn resume(&self, domain: &str) -> Result<(), Error> {
-        run(&["resume", "--domain", domain], "").await.map(drop)
+    async fn order(&self, domain: &str, order: Order) -> Result<(), Error> {
+        let (command, options): (_, &[&str]) = match order {
+            Order::Start => ("start", &[]),
+            Order::Pause => ("suspend", &[]),
+            Order::Resume => ("resume", &[]),
+            Order::Destroy => ("destroy", &[]),
+            Order::Undefine => {
+                ("undefine", &["--keep-nvram", "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"])
+            }
+            Order::Delete => ("undefine", &["--nvram"]),
+            Order::ShutDown => ("shutdown", &[]),
+            Order::Ping => ("domtime", &[]),
+            Order::Mark => ("metadata", &["--live", "--uri", HELD, "--key", "xsan", "--set", "<held/>"]),
+            Order::Unmark => ("metadata", &["--live", "--uri", HELD, "--remove"]),
+        };
+        run(&[&[command, "--domain", domain], options].concat(), "").await.map(drop)
+    }
+
+    async fn active(&self) -> Result<Vec<String>, Error> {
+        list(&["list", "--uuid"]).await
+    }
+
+    async fn networks(&self) -> Result<Vec<String>, Error> {
+        list(&["net-list", "--name"]).await
+    }
+
+    async fn create_network(&self, xml: &str) -> Result<(), Error> {
+        run(&["net-create", "--file", "/dev/stdin"], xml).await.map(drop)
+    }
+
+    async fn memory_bytes(&self) -> Result<u64, Error> {
+        let output = run(&["nodeinfo"], "").await?;
+        let size = output.lines().find_map(|line| xsan_types::parse_bytes(line.strip_prefix("Memory size:")?).ok());
+        size.ok_or_else(|| error(Internal, "`virsh nodeinfo` does not show the host's memory", ""))
+    }
+
+    async fn check_machine(
+        &self,
+        Machine { kind, emulator, architecture, machine, cpu }: &Machine,
+    ) -> Result<(), Error> {
+        let mut options = Vec::new();
+        for (option, value) in
+            [("--virttype", kind), ("--emulator", emulator), ("--arch", architecture), ("--machine", machine)]
+        {
+            options.extend(value.iter().flat_map(|value| [option, value.as_str()]));
+        }
+        let of_capabilities =
+            Vec::from_iter(options.iter().map(|it| if *it == "--emulator" { "--emulatorbin" } else { it }));
+        run(&[&["domcapabilities"], &of_capabilities[..]].concat(), "").await?;
+        let Some(cpu) = cpu else { return Ok(()) };
+        run(&[&["hypervisor-cpu-compare", "--file", "/dev/stdin", "--error"], &options[..]].concat(), cpu)
+            .await
+            .map(drop)
     }
 
     async fn monitor(&self, domain: &str, command: &str) -> Result<String, Error> {
@@ -92,6 +143,10 @@ impl Libvirt for Virsh {
         });
         Ok(events.boxed())
     }
+}
+
+async fn list(arguments: &[&str]) -> Result<Vec<String>, Error> {
+    Ok(run(arguments, "").await?.lines().map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect())
 }
 
 /// The number in a message such as `Froze 2 filesystem(s)`.

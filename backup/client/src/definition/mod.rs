@@ -2,12 +2,14 @@
 
 mod copy;
 mod edits;
+mod foreign;
 mod restore;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use copy::copied;
-pub(crate) use restore::{relocated, restored, with_default_tpm, with_nvram};
+pub(crate) use foreign::admitted;
+pub(crate) use restore::{named, relocated, restored, with_default_tpm, with_nvram};
 
 use crate::{Error, error};
 use edits::Edits;

@@ -8,6 +8,15 @@ use xsan_gateway::gate::READ_ONLY_SUFFIX;
 use xsan_types::ErrorKind::Corrupt;
 use xsan_virt::definition::{Layer, Server, child, disks, layers, parse};
 
+/// The definition with this name.
+pub(crate) fn named(xml: &str, name: &str) -> Result<String, Error> {
+    let (document, mut edits) = (parse(xml)?, Edits::of(xml));
+    if let Some(old) = child(document.root_element(), "name").filter(|old| old.text() != Some(name)) {
+        edits.replace(old.range(), format!("<name>{}</name>", escaped(name)?));
+    }
+    Ok(edits.apply())
+}
+
 /// The definition with a new generation ID, without the disks that have a layer which `is_forbidden`, and with another `name` if
 /// that is given. It also returns the targets of those layers.
 pub(crate) fn restored(
@@ -15,11 +24,9 @@ pub(crate) fn restored(
     name: Option<&str>,
     is_forbidden: impl Fn(&Layer) -> bool,
 ) -> Result<(String, Vec<String>), Error> {
+    let xml = &name.map_or_else(|| Ok(xml.to_owned()), |name| named(xml, name))?;
     let (document, mut edits, mut removed) = (parse(xml)?, Edits::of(xml), Vec::new());
     let root = document.root_element();
-    if let Some((old, name)) = child(root, "name").zip(name).filter(|(old, name)| old.text() != Some(name)) {
-        edits.replace(old.range(), format!("<name>{}</name>", escaped(name)?));
-    }
     // libvirt specifies a new one after a restore or a failover, but cannot know of these. It generates the value.
     if let Some(generation) = child(root, "genid") {
         edits.replace(generation.range(), "<genid/>");

@@ -121,6 +121,18 @@ impl LibvirtFiles {
         }
     }
 
+    /// Those of its paths that exist where libvirt puts them by default.
+    pub(crate) fn defaults(&self, firmware: &Firmware) -> Paths {
+        Paths { nvram: self.nvram(firmware).ok().filter(|path| path.exists()), tpm: self.tpm(firmware) }
+    }
+
+    /// A number that changes with the files of a guest.
+    pub(crate) fn stamp(&self, firmware: &Firmware) -> u64 {
+        let Paths { nvram, tpm } = self.paths(firmware);
+        let of_tpm = tpm.into_iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
+        super::stamp::of(nvram.into_iter().chain(of_tpm.map(|entry| entry.path()))).unwrap_or(0)
+    }
+
     /// The files of a guest, and what could not be read. A guest that has never run has none.
     pub(crate) fn read(&self, firmware: &Firmware, is_active: bool) -> (Vec<GuestFile>, Vec<String>) {
         let (mut files, mut unread, mut budget) = (Vec::new(), Vec::new(), CONTENT_BYTES_MAX);

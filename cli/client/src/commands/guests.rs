@@ -171,6 +171,16 @@ fn show(Shown { guest, points }: &Shown) {
             command!("backup schedule set NAME --guest {} --to PLACE --every 1d", guest.name)
         );
     }
+    if let Some(restart) = &guest.restart {
+        line!(
+            "restart     {}{}",
+            restart.state,
+            restart.reason.as_ref().map_or_default(|reason| format!(": {reason}"))
+        );
+        for attempt in &restart.attempts {
+            line!("            {} {attempt}", time_of(attempt.millis));
+        }
+    }
     if !guest.plans.is_empty() {
         output::put("");
         output::rows(&guest.plans, PLAN_COLUMNS);

@@ -248,6 +248,7 @@ pub(super) fn outlook(lost: &str, outlook: &Outlook) {
     if !outlook.moves.is_empty() {
         line!("volumes that would fail over: {}", outlook.moves.join(", "));
     }
+    outlook.guests.iter().for_each(|guest| line!("{guest}"));
     match &outlook.no_rebuild {
         None => line!("the remaining nodes have enough free space to rebuild all data"),
         Some(reason) => line!("the remaining nodes could not rebuild all data: {reason}"),

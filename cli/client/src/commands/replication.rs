@@ -78,6 +78,8 @@ pub enum ReplicationCommand {
     List,
     /// Show a group and its recovery points.
     Show(GroupName),
+    #[command(flatten)]
+    Site(super::recoveries::SiteCommand),
     /// Clone a recovery point into writable volumes, while replication continues.
     Test {
         #[command(flatten)]
@@ -135,7 +137,7 @@ pub enum ReplicationCommand {
 pub enum PeerCommand {
     /// List the other sites.
     List,
-    /// Change the pool, the limit or the addresses of a peer.
+    /// Change the settings of a peer, and what its guests get here.
     Set {
         /// Name of the peer.
         #[arg(value_parser = name)]
@@ -176,6 +178,13 @@ pub struct PeerSettings {
     /// Where this cluster reaches the peer, in place of the addresses that it has given. Can be repeated.
     #[arg(long = "peer-address", value_name = "HOST:PORT", value_delimiter = ',')]
     peer_addresses: Option<Vec<String>>,
+    /// The network or bridge that the peer's guests get here in place of theirs, such as prod=dr or br0=network:dr. Repeat
+    /// the option for each; they replace the previous ones. Others keep their names.
+    #[arg(long = "network", value_name = "THEIRS=OURS", value_parser = xsan_api::values::network_pair)]
+    networks: Option<Vec<(String, String)>>,
+    /// Whether this site starts the guests that the peer hands over, without a command here.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    accept_handovers: Option<bool>,
 }
 
 #[derive(Debug, Args)]
@@ -211,8 +220,9 @@ fn limit(text: &str) -> Result<u64, String> {
 }
 
 impl From<PeerSettings> for ChangeSite {
-    fn from(PeerSettings { pool, limit, peer_addresses }: PeerSettings) -> Self {
-        Self { pool, limit_bytes: limit, peer_addresses }
+    fn from(PeerSettings { pool, limit, peer_addresses, networks, accept_handovers }: PeerSettings) -> Self {
+        let networks = networks.map(FromIterator::from_iter);
+        Self { pool, limit_bytes: limit, peer_addresses, networks, accepts_handovers: accept_handovers }
     }
 }
 
@@ -290,6 +300,7 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
         ReplicationCommand::Test { group, point, suffix } => {
             failover::test(client, &group.name, point, suffix, output).await?
         }
+        ReplicationCommand::Site(command) => super::recoveries::site(client, command, output).await?,
         ReplicationCommand::Demote(args) => failover::demote(client, args, output).await?,
         ReplicationCommand::Promote(args) => failover::promote(client, args, output).await?,
         ReplicationCommand::Define(args) => failover::define(client, args, output).await?,

@@ -52,6 +52,9 @@ pub enum VirtCommand {
     },
     #[command(flatten)]
     Guests(super::guests::GuestsCommand),
+    /// Restart guests on another host if theirs fails.
+    #[command(subcommand)]
+    Ha(super::restarts::HaCommand),
     /// Return a stopped guest to a recovery point, in place.
     ///
     /// Its volumes keep their names, policies, grants and schedules. Its present content becomes a new recovery point.
@@ -101,7 +104,8 @@ pub enum VirtCommand {
     ///
     /// With libvirt older than 9.2, guests pause whenever this host's daemon restarts.
     Resume {
-        /// Keep running, and resume guests whenever they are paused.
+        /// Keep running, and resume guests whenever they are paused. While the daemon is absent, also tell the other hosts
+        /// that this one is alive, so that they do not restart its guests.
         #[arg(long, short)]
         follow: bool,
     },
@@ -179,6 +183,7 @@ pub async fn run(client: Result<Client, Failure>, command: VirtCommand, output: 
             output::done(output, &Done {}, &format!("volume {volume} detached from guest {domain}"));
         }
         VirtCommand::Guests(command) => super::guests::run(&client?, command, output).await?,
+        VirtCommand::Ha(command) => super::restarts::run(&client?, command, output).await?,
         VirtCommand::Rollback(args) => super::rollback::run(&client?, args, output).await?,
         VirtCommand::List { disks: false } => super::guests::list(&client?, output).await?,
         VirtCommand::List { disks: true } => {

@@ -1,5 +1,6 @@
 //! Requests about guests and their recovery points (docs/design/guests.md).
 
+mod restarts;
 mod rollback;
 
 use crate::backup_schedules::scheduler;
@@ -35,7 +36,7 @@ struct Which {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::default()
+    restarts::routes()
         .serve(op::list_guests(), list)
         .serve(op::show_guest(), show)
         .serve(op::guest_definition(), definition)

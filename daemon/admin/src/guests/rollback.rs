@@ -21,6 +21,7 @@ use xsan_cluster::points::{Point, is_state_volume};
 use xsan_cluster::{ClusterError, refused};
 use xsan_control::backups::skip_reason;
 use xsan_control::backups::subjects::Subject;
+use xsan_control::guests::restarts;
 use xsan_scheduler::Author;
 use xsan_serving::guard::Guard;
 use xsan_types::{ErrorKind, VolumeId};
@@ -125,6 +126,11 @@ async fn keep_and_mark(
         let message = format!("the present state of the guest cannot be kept: {}", fault.message);
         return Err(ApiError { message, ..fault }.into());
     }
+    // A restart would put the stored files beside the disks of the point.
+    let (view, mut records) = (admin.current_view().await, raft_meta::Transaction::default());
+    let lost = GuestRecord::of(&view, *id).filter(|it| restarts::is_pending(&view, it));
+    lost.into_iter().for_each(|lost| GuestRecord::set(&view, &mut records, *id, Some(&restarts::canceled(lost))));
+    batch.push(records);
     admin.cluster.propose(batch.into()).await?;
     Ok(before)
 }

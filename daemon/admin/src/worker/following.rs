@@ -41,6 +41,7 @@ fn verdict(view: &MetaState, work: &Work) -> Option<Verdict> {
         | Work::RestoreGuest { .. }
         | Work::Fetch { .. }
         | Work::Scrub { .. }
+        | Work::Recover(_)
         | Work::Scheduled
         | Work::Snapshots => {
             return None;

@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::commit::transact_batch;
 use crate::handler::Admin;
 use crate::jobs::{self, Job, Verdict, Work};
-use crate::{idempotency, job_status, replication};
+use crate::{idempotency, job_status, recoveries, replication};
 use futures::FutureExt;
 use raft_meta::{Batch, MetaError, MetaState, NodeState};
 use std::collections::BTreeMap;
@@ -88,12 +88,33 @@ pub async fn run(admin: Admin) {
         () = duties::follow(cluster.env(), cluster.changes(), duties) => {}
         () = expire(cluster) => {}
         () = replication::supervise(cluster) => {}
+        () = start_recoveries(&admin) => {}
     }
 }
 
 async fn attempt(admin: Admin, task: xsan_scheduler::Task) {
     if let Ok(scheduler) = scheduler(&admin) {
         Box::pin(scheduler.run(task)).await;
+    }
+}
+
+/// While this node leads, starts the drills that are due, and the failovers that a peer has asked for.
+async fn start_recoveries(admin: &Admin) {
+    let (cluster, mut changes) = (&*admin.cluster, admin.cluster.changes());
+    loop {
+        // An idle cluster sets no timer.
+        while !recoveries::is_expected(&cluster.view()) {
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+        cluster.env().sleep(RETRY_AFTER).await;
+        if cluster.leads()
+            && replication::site(admin).is_ok()
+            && let Err(error) = Box::pin(recoveries::start_due(admin)).await
+        {
+            tracing::debug!(%error, "cannot start a drill or a failover; will retry");
+        }
     }
 }
 
@@ -105,6 +126,7 @@ async fn expire(cluster: &dyn Cluster) {
             let (view, now_millis) = (cluster.view(), cluster.time().confirmed_millis);
             let mut records = idempotency::expired(&view, now_millis);
             jobs::expire(&view, &mut records, now_millis);
+            recoveries::expire(&view, &mut records);
             if records.is_empty() || cluster.propose(records.into()).await.is_err() {
                 break;
             }
@@ -140,6 +162,14 @@ impl Assignment {
             (Duty::TakeOver, _) => self.update(|_, job, _| job.node = own).await,
             (Duty::Run, Work::Fetch { .. }) => fetching::run(self).await,
             (Duty::CleanUp, Work::Fetch { .. }) => fetching::clean_up(self).await,
+            (Duty::Run, Work::Recover(request)) => {
+                let verdict = recoveries::run::run(&self.admin, (&self.id, &self.job), request).await?;
+                self.update(|_, job, _| job.verdict = Some(verdict.clone())).await
+            }
+            (Duty::CleanUp, Work::Recover(request)) => {
+                recoveries::run::clean_up(&self.admin, &self.id, request).await?;
+                self.update(|_, job, _| self.end(job, Verdict::Canceled)).await
+            }
             (Duty::Run, _) if is_transfer => transfers::run(self).await,
             (Duty::Run, _) => following::run(self).await,
             (Duty::CleanUp, _) if is_transfer => transfers::clean_up(self).await,

@@ -185,6 +185,9 @@ pub struct NodeReport {
     /// If it has read its guests recently, those that it could not read, each with the cause.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unread_guests: Option<BTreeMap<String, String>>,
+    /// What restarts of guests need to know, while they are in use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub standing: Option<crate::restarts::Standing>,
     /// Its devices on which the metadata copy cannot be written.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stale_copies: Vec<DeviceId>,

@@ -53,6 +53,10 @@ async fn cancel(cx: &Context) -> Planned<'_> {
             return Err(invalid(format!("the job cannot be canceled; its state is {}", job.state.in_text()), ""));
         }
         JobKind::Restore => "The volumes that still lack data are deleted. The backup stays.",
+        JobKind::Failover | JobKind::Handover => {
+            "What is done stays, and promotions and starts that have begun continue."
+        }
+        JobKind::Drill => "The copies are deleted.",
         JobKind::Backup | JobKind::Snapshot => "Earlier recovery points stay.",
         JobKind::Flatten => "The volume stays a clone, and keeps what it has copied.",
         JobKind::Move => "The volume moves back to its former pool.",

@@ -1,12 +1,13 @@
 //! Deletes recovery points in snapshots, and the records that nothing needs (docs/design/guests.md#retention).
 
-use super::records;
+use super::{records, restarts};
 use raft_meta::{Batch, Command, MetaState, PinId, SnapshotCommand, Transaction};
 use std::collections::BTreeSet;
 use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::guests::{Definition, GuestRecord, PlanId};
 use xsan_cluster::mapped::snapshot_device;
 use xsan_cluster::points::{self, Point, PointKey, is_state_volume};
+use xsan_cluster::restarts::{Files, Rules};
 use xsan_cluster::schedule::{Rule, kept_at};
 use xsan_cluster::zone::Zone;
 use xsan_types::VolumeId;
@@ -74,16 +75,24 @@ pub fn unneeded(view: &MetaState, now_millis: u64) -> Vec<Command> {
         }
         needed.extend(key.subject());
     }
-    let mut owned = BTreeSet::new();
+    let (mut owned, rules) = (BTreeSet::new(), Rules::of(view));
     for (id, record) in GuestRecord::all(view) {
         let mut records = Transaction::default();
+        let order = rules
+            .order(view, id, &record)
+            .filter(|_| record.restart.is_guarded() && record.is_active() && view.node(record.node).is_none());
+        let record = order.into_iter().fold(record, |record, order| restarts::lost(record, order, now_millis));
         let removed = record.others.keys().chain([&record.node]).filter(|node| view.node(**node).is_none());
-        let record = removed.fold(record.clone(), |record, node| records::gone(record, *node, now_millis));
-        let is_old = now_millis.saturating_sub(record.undefined_millis) > UNDEFINED_MILLIS_MAX;
+        let mut record = removed.fold(record.clone(), |record, node| records::gone(record, *node, now_millis));
+        record.restart.former.retain(|node| view.node(*node).is_some());
+        needed.extend((record.restart.due.is_some() || !record.restart.former.is_empty()).then_some(id));
+        let is_old =
+            record.restart.is_drill || now_millis.saturating_sub(record.undefined_millis) > UNDEFINED_MILLIS_MAX;
         let kept = (record.is_defined() || !is_old || needed.contains(&id)).then_some(&record);
         GuestRecord::set(view, &mut records, id, kept);
         if kept.is_none() {
             Definition::set(view, &mut records, id, None);
+            Files::set(view, &mut records, id, None);
         }
         commands.extend((!records.is_empty()).then(|| records.into()));
         owned.extend(points::state_volume(view, id.0).map(|volume| volume.id));

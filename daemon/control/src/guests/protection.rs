@@ -158,7 +158,7 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) 
     for (id, guest) in GuestRecord::all(view) {
         let of_volumes = guest.parts.volumes(view).filter(|_| guest.is_defined()).filter_map(|it| by_volume.get(&it));
         let found = BTreeSet::from_iter(of_volumes.chain(by_guest.get(&id)).flatten());
-        if found.is_empty() && !guest.is_defined() {
+        if found.is_empty() && !guest.is_defined() && guest.restart.due.is_none() {
             continue;
         }
         let (mut plans, mut lasting, mut is_waiting) = (Vec::new(), Vec::new(), false);
@@ -207,6 +207,7 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) 
             protection,
             reason: obstacle.or(reason),
             plans: plans.into_iter().map(|(coverage, _)| coverage).collect(),
+            restart: None,
         });
     }
     status.guests.sort_by(|one, other| one.name.cmp(&other.name));

@@ -36,7 +36,7 @@ fn cluster() -> MetaState {
 
 fn sighting(state: GuestState, volume: &str) -> Sighting {
     let parts = Parts { disks: vec![("vda".into(), volume.into())], ..Parts::default() };
-    Sighting { name: "web".into(), is_proxmox: false, state, parts }
+    Sighting { name: "web".into(), state, parts, ..Sighting::default() }
 }
 
 fn store(view: &mut MetaState, id: u64, record: &GuestRecord) {

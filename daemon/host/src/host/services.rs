@@ -18,6 +18,8 @@ use xsan_cluster::report::Facts;
 use xsan_cluster::rpc::{Handlers, Operation};
 use xsan_cluster::shutdown::Shutdown;
 use xsan_env::runtime::BoxFuture;
+use xsan_scheduler::AskStanding;
+use xsan_scheduler::lease::RenewLease;
 use xsan_serving::Serving;
 use xsan_serving::departure::Departure;
 use xsan_serving::protocol::Reply;
@@ -44,6 +46,12 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.scan_guests(request).await });
     handlers
         .on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.snapshot_guest(request).await });
+    handlers.on(&host, |host, from, RenewLease {}| async move {
+        host.upgrade().map(|it| it.daemon.scheduler.note_renewal(from))
+    });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.serve_needs(request).await });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.daemon.scheduler.serve_action(request).await });
+    handlers.on(&host, |host, _, AskStanding {}| async move { Some(host.upgrade()?.daemon.scheduler.standing()) });
     handlers.on(&host, |host, _, request: xsan_telemetry::IoHistory| async move {
         Some(host.upgrade()?.daemon.telemetry.serve(&request))
     });

@@ -7,12 +7,14 @@ use crate::protocol::{Frame, Link, Request, Summary};
 use crate::records::{Group, Named, Peer};
 use crate::site::{REPLY_WITHIN, Site, pair_again};
 use crate::store::update;
+use crate::takeover::Takeover;
 use crate::{Result, invalid, overtaken, peers, refused, status};
 use raft_meta::MetaState;
 use serde::Serialize;
 use serde_json::Value;
 use std::time::Duration;
 use xsan_api::ApiError;
+use xsan_cluster::restarts::Rules;
 use xsan_types::ErrorKind;
 use xsan_wire::site::{Channel, Fingerprint};
 
@@ -58,7 +60,10 @@ async fn answer(
     match request {
         Request::Pair { secret, addresses } => peers::pair(site, key, &secret, &addresses).await.map(json),
         _ if peer.is_none() => invalid("it does not know the key of this cluster", &pair_again("the other one")),
-        Request::List {} => Ok(json(groups().map(|(name, group)| summary(&view, name, group)).collect::<Vec<_>>())),
+        Request::List {} => {
+            let (takeover, rules) = (Takeover::of(&view, &link.peer), Rules::of(&view));
+            Ok(json(Vec::from_iter(groups().map(|(name, group)| summary(&view, (&takeover, &rules), name, group)))))
+        }
         Request::Round { group: id, epoch, has, report } => {
             round::run(site, find(id)?.0, id, epoch, &has, report.as_ref()).await.map(json)
         }
@@ -86,8 +91,9 @@ async fn answer(
     }
 }
 
-fn summary(view: &MetaState, name: &str, group: Group) -> Summary {
+fn summary(view: &MetaState, (takeover, rules): (&Takeover, &Rules), name: &str, group: Group) -> Summary {
+    let (startup, accepts_handovers) = (takeover.startup(view, rules, &group), takeover.accepts_handovers);
     let (flaw, Group { id, role, epoch, settings, fault, .. }) = (status::flaw(view, &group), group);
     let fault = fault.filter(|fault| fault.is_lasting).or(flaw).map(|fault| fault.message);
-    Summary { id, name: name.to_owned(), role, epoch, settings, fault }
+    Summary { id, name: name.to_owned(), role, epoch, settings, fault, startup, accepts_handovers }
 }

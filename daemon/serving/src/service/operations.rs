@@ -136,6 +136,15 @@ impl Serving {
         self.standby.grant(name).await
     }
 
+    /// Takes a volume from the writers that do not respond, for a guest that is about to start here.
+    pub async fn take_for_guest(&self, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
+        if self.member().view().clients_of(volume).any(|client| !client.is_reader()) {
+            self.fence_clients(volume, &xsan_api::FenceClients::default()).await?;
+        }
+        self.standby.unfence_this_host(volume).await?;
+        self.open_for_client(name).await.map(drop)
+    }
+
     /// Ends the permission of [`Serving::stand_by`], if there is one. It needs no quorum.
     pub fn end_standby(&self, volume: VolumeId) {
         self.standby.withdraw(volume);

@@ -16,6 +16,7 @@ pub mod pins;
 pub mod reconnect;
 pub mod recovery;
 pub mod replication;
+pub mod restart;
 pub mod resume;
 pub mod rollback;
 pub mod rows;

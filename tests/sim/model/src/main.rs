@@ -17,6 +17,7 @@ use xsan_model::pins::Pins;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
 use xsan_model::replication::Replication;
+use xsan_model::restart::Restart;
 use xsan_model::resume::Resume;
 use xsan_model::rollback::Rollback;
 use xsan_model::rows::Rows;
@@ -79,6 +80,7 @@ fn main() -> ExitCode {
         Unsealed::NAME => run::<Unsealed>(&request),
         Tier::NAME => run::<Tier>(&request),
         Sources::NAME => run::<Sources>(&request),
+        Restart::NAME => run::<Restart>(&request),
         Rollback::NAME => run::<Rollback>(&request),
         "help" | "--help" | "-h" => {
             help();
@@ -144,6 +146,7 @@ fn help() {
     help_for::<Unsealed>();
     help_for::<Tier>();
     help_for::<Sources>();
+    help_for::<Restart>();
     help_for::<Rollback>();
 }
 

@@ -3,6 +3,7 @@
 use super::domains::Libvirt;
 use super::fleet::Fleet;
 use super::machine::{Daemon, Machine};
+use super::restarts::Server;
 use super::sources::{self, Archive};
 use raft_meta::{BackupSchedule, MetaState};
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ use xsan_control::backups::snapshots;
 use xsan_env::Mutex;
 use xsan_env::runtime::BoxFuture;
 use xsan_objects::{Listed, Objects, Place, StoreError};
-use xsan_scheduler::{Destination, Hypervisor, Pending, Repository, Retention, Runner, Snapshots, Verified};
+use xsan_scheduler::{Destination, Hypervisor, Pending, Power, Repository, Retention, Runner, Snapshots, Verified};
 use xsan_types::{ErrorKind, VolumeId};
 
 pub(super) const SHARED: &str = "/nas";
@@ -75,6 +76,7 @@ struct Mounts {
     local: Arc<Share>,
     archive: Arc<Archive>,
     libvirt: Libvirt,
+    server: Server,
 }
 
 /// Starts the scheduler of a machine, if its daemon runs.
@@ -82,7 +84,8 @@ pub(super) fn start(machine: &Machine, fleet: &Fleet) {
     let Some(daemon) = machine.daemon() else { return };
     let (shared, archive) = (fleet.share.clone().unwrap_or_default(), Arc::clone(&fleet.archive));
     let libvirt = Libvirt { domains: Arc::clone(&fleet.domains), host: machine.number, env: daemon.env.clone() };
-    let mounts = Mounts { daemon: daemon.clone(), shared, local: Arc::default(), archive, libvirt };
+    let server = Server { fleet: fleet.servers.fleet(), host: machine.number, env: daemon.env.clone() };
+    let mounts = Mounts { daemon: daemon.clone(), shared, local: Arc::default(), archive, libvirt, server };
     drop(daemon.host.scheduler().expect("a host has one").start_schedules(Arc::new(mounts)));
 }
 
@@ -96,7 +99,11 @@ impl Runner for Mounts {
     }
 
     fn hypervisor(&self) -> &dyn Hypervisor {
-        &self.libvirt
+        if self.server.fleet.strong_count() > 0 { &self.server } else { &self.libvirt }
+    }
+
+    fn power(&self) -> &dyn Power {
+        &self.server
     }
 
     fn admin_socket(&self) -> Option<&Path> {

@@ -70,6 +70,7 @@ pub(super) struct Fleet {
     pub share: Option<Arc<Share>>,
     pub archive: Arc<Archive>,
     pub domains: Arc<Domains>,
+    pub servers: super::restarts::Servers,
     pub inbox: Arc<Inbox>,
     pub clocks: WallClocks,
     /// Unless it is zero, guests pause for up to this time with an even distribution, and also flush.
@@ -294,6 +295,7 @@ impl Fleet {
             is_upgraded: dice.chance(150) && !options.beyond,
             share: options.snapshots.then(Arc::default),
             domains: Arc::default(),
+            servers: Default::default(),
             inbox: Arc::default(),
             clocks: WallClocks::default(),
             steady_pause_us: AtomicU64::new(0),
@@ -392,7 +394,7 @@ impl Fleet {
         self.seats().iter().find_map(lacks)
     }
 
-    fn new_owner(&self) -> Owner {
+    pub(super) fn new_owner(&self) -> Owner {
         Owner(self.next_owner.fetch_add(1, Ordering::Relaxed))
     }
 
@@ -485,7 +487,7 @@ impl Fleet {
             Ok(()) => self.executor.note(|| format!("the daemon of {} runs", machine.name())),
             Err(error) => self.executor.fail(error),
         }
-        if self.share.is_some() || self.archive.is_used() {
+        if self.share.is_some() || self.archive.is_used() || self.servers.is_used() {
             backups::start(machine, self);
         }
         if let Some(daemon) = machine.daemon() {

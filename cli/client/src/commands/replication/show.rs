@@ -20,6 +20,15 @@ pub(super) const PEERS: &[Column<SiteInfo>] = &[
     text("addresses", |it| it.addresses.join(", ")),
     text("pool", |it| it.pool.as_deref().unwrap_or("default").into()),
     number("limit", |it| it.limit_bytes.map_or("none".into(), |limit| format!("{}/s", format_bytes(limit)))),
+    text("networks", |it| {
+        or_dash(
+            it.networks
+                .iter()
+                .map(|(theirs, ours)| format!("{theirs}={ours}"))
+                .reduce(|all, next| format!("{all}, {next}")),
+        )
+    }),
+    text("handovers", |it| if it.accepts_handovers { "accepted" } else { "by command" }.into()),
     text("state", |it| it.error.as_deref().unwrap_or(if it.is_paired { "paired" } else { "invited" }).into()),
 ];
 

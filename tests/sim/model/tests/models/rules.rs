@@ -14,6 +14,7 @@ use xsan_model::pins::Pins;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
 use xsan_model::replication::Replication;
+use xsan_model::restart::Restart;
 use xsan_model::resume::Resume;
 use xsan_model::rollback::Rollback;
 use xsan_model::rows::Rows;
@@ -195,6 +196,13 @@ fn found_two_hosts_balance_without_end_while_a_write_waits() {
 fn found_balance_is_stuck_if_no_group_has_space_for_copies() {
     let model = Balance::build(&["full=6", "reserve=1", "overdrawn=1", "second=0"], Rules::all()).unwrap();
     assert!(search(&model, STATES_MAX).story().is_some_and(|story| story.broken.contains("refused")));
+}
+
+#[test]
+fn every_rule_of_a_restart_is_needed() {
+    every_rule_is_needed::<Restart>();
+    let report = search(&Restart::build(&["faults=3"], Rules::all()).unwrap(), STATES_MAX);
+    assert!(report.is_clean(), "{}", report.story().map_or_default(ToString::to_string));
 }
 
 #[test]

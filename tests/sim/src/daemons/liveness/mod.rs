@@ -11,6 +11,7 @@ use super::guest::Seat;
 use super::machine::Machine;
 use super::network::Breakage;
 use super::passing::is_healthy;
+use super::restarts::Guarded;
 use super::story::Story;
 use crate::executor::{Dice, Executor, Limits};
 use crate::run::{Failure, run_one};
@@ -83,15 +84,43 @@ pub fn simulate_liveness(case: Case, seed: u64, lasts: Duration, print: bool) ->
     Ok(measured.get().copied().unwrap_or_default())
 }
 
-/// A healthy cluster with a guest on each host.
-async fn begin(executor: &Executor, mut dice: Dice, Case { cluster, fault, .. }: Case) -> Story {
+/// Runs the fault of one case for a minute, with guests whose restarts are on. A deputy outlives a killed or frozen daemon.
+///
+/// # Errors
+/// A guest is paused or restarted although its host is not isolated, or is not restarted if it is.
+pub fn simulate_needless_restarts(case: Case, seed: u64, print: bool) -> Result<(), Box<Failure>> {
+    let seed = case.to_string().bytes().fold(seed, |seed, byte| mix(seed ^ u64::from(byte)));
+    run_one(seed, print, LIMITS, move |executor| async move {
+        executor.synchronize_clocks();
+        let mut story = formed(&executor, Dice::new(seed), case).await;
+        let guarded = Box::pin(Guarded::new(story.fork())).await;
+        let before = guarded.changes();
+        let is_isolated = inject(&mut story, case.fault).is_some_and(|it| !it.is_witness())
+            && matches!(case.fault, Fault::Host(HostFault::Isolated, _));
+        story.fleet.env.sleep(READY_WITHIN).await;
+        assert_eq!(guarded.changes()[0], before[0] + u64::from(is_isolated), "the number of starts");
+        assert!(is_isolated || guarded.changes() == before, "a guest was paused");
+        story.fleet.report()
+    })?;
+    Ok(())
+}
+
+/// A healthy cluster.
+async fn formed(executor: &Executor, mut dice: Dice, Case { cluster, fault, .. }: Case) -> Story {
     let scheme = cluster.scheme(dice.word());
     executor.note(|| format!("the pool is {scheme}"));
     let has_chassis = matches!(fault, Fault::System(..));
     let fleet = Fleet::with_real_timers(executor, &mut dice, cluster.roles, scheme, 1 << 20, has_chassis).await;
-    let mut story = Story::new(&fleet, dice);
+    let story = Story::new(&fleet, dice);
     let is_ready = || async { fleet.voters() == cluster.voters && is_healthy(&fleet.status().await) };
     story.wait_for(READY_WITHIN, "the cluster is healthy", is_ready).await;
+    story
+}
+
+/// The same with a guest on each host.
+async fn begin(executor: &Executor, dice: Dice, case: Case) -> Story {
+    let mut story = formed(executor, dice, case).await;
+    let fleet = Arc::clone(&story.fleet);
     fleet.steady_pause_us.store(BUSY_PAUSE_US, Ordering::Relaxed);
     for number in 0..fleet.hosts().len() as u64 {
         fleet.seat_guest(number).await;
