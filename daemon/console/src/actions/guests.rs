@@ -5,7 +5,10 @@ use super::plan::{Outcome, Planned, actions};
 use crate::context::Context;
 use crate::view::widgets::Tone;
 use crate::view::words;
-use xsan_api::{ApiError, CreateGuestPoint, GuestInfo, JobState, RestoreGuest, WaitQuery};
+use xsan_api::text::names;
+use xsan_api::{
+    ApiError, CreateGuestPoint, DEFAULT_ORDER, GuestInfo, JobState, RestartRule, RestartState, RestoreGuest, WaitQuery,
+};
 
 /// How long a form waits for its job. That makes its checks first, and the form should keep the input if one fails.
 const CHECKS_SECONDS: u64 = 10;
@@ -14,6 +17,7 @@ actions! {
     Guests {
         SNAPSHOT = "snapshot-guest", "Take snapshot", create_guest_point => snapshot();
         DELETE_POINT = "delete-guest-snapshot", "Delete recovery point", delete_guest_point => delete_point();
+        RESTARTS = "set-restarts", "Restarts", set_restart_rule => restarts();
     }
     Backups {
         RESTORE = "restore-guest", "Restore guest", restore_guest => restore();
@@ -42,6 +46,38 @@ async fn delete_point(cx: &Context) -> Planned<'_> {
     form.argument(point);
     form.loses(point, "Its snapshots of all volumes. This cannot be undone. The guest itself is not changed.");
     form.sends(cx.client.delete_guest_point(id, point), format!("recovery point {point} deleted"))
+}
+
+async fn restarts(cx: &Context) -> Planned<'_> {
+    let guest = cx.fields.optional("id").map(|id| GuestInfo::find(&cx.status.guests, &id)).transpose()?;
+    let enabled = cx.fields.or("restarts", "on") == "on";
+    let title = guest.map_or_else(|| "Restarts of guests".to_owned(), |it| format!("Restarts of guest {}", it.name));
+    let mut form = Form::new(cx, title, if enabled { "virt ha enable" } else { "virt ha disable" });
+    form.text("If a host fails, its guests start on the others. The rule for a guest overrides those for labels, which override that for all guests.");
+    form.select("restarts", "When their host fails", "on", &[("on", "Restart them"), ("off", "Leave them off")]);
+    let mut rule = RestartRule { enabled, guest: guest.map(|it| it.id.clone()), ..Default::default() };
+    if let Some(guest) = guest {
+        form.argument(&guest.name);
+        form.back = Some(route!("/guests/{}", guest.id));
+    } else {
+        let hint =
+            "Only the guests that have a volume with this label, as KEY or KEY=VALUE. The default is all guests.";
+        rule.volume_label = form.optional(input("label", "Label", hint));
+        rule.all_guests = rule.volume_label.is_none();
+        form.flag("all-guests", rule.all_guests);
+    }
+    let old = guest.and_then(|it| it.restart.as_ref()).map_or(DEFAULT_ORDER, |it| it.order).to_string();
+    let field = input("order", "Order", "Guests with a lower number are started first.").or(&old);
+    let order = if enabled { form.parsed_if_set(field, str::parse) } else { Ok(None) };
+    form.runs(async move {
+        let guests = cx.client.set_restart_rule(&RestartRule { order: order?, ..rule }).await?;
+        let blocked =
+            guests.iter().filter(|it| it.restart.as_ref().is_some_and(|it| it.state == RestartState::Blocked));
+        Ok(match &Vec::from_iter(blocked.map(|it| it.name.as_str()))[..] {
+            [] => "the rule is set".to_owned(),
+            blocked => format!("the rule is set, but these guests cannot move: {}", names(blocked)),
+        })
+    })
 }
 
 async fn restore(cx: &Context) -> Planned<'_> {

@@ -16,6 +16,7 @@ pub(crate) mod membership;
 pub(crate) mod notifications;
 mod plan;
 pub(crate) mod pools;
+pub(crate) mod recoveries;
 mod retention;
 mod selection;
 pub(crate) mod settings;
@@ -33,7 +34,7 @@ use maud::html;
 pub(crate) use plan::{Action, Outcome};
 use xsan_api::client::ClientError;
 
-const ALL: [&[Action]; 16] = [
+const ALL: [&[Action]; 17] = [
     backups::ALL,
     failover::ALL,
     grants::ALL,
@@ -45,6 +46,7 @@ const ALL: [&[Action]; 16] = [
     membership::ALL,
     notifications::ALL,
     pools::ALL,
+    recoveries::ALL,
     settings::ALL,
     sites::ALL,
     snapshots::ALL,

@@ -7,9 +7,10 @@ use crate::fields;
 use crate::view::widgets::command;
 use crate::view::words;
 use maud::html;
+use std::collections::BTreeMap;
 use xsan_api::client::ClientError;
 use xsan_api::text::counted;
-use xsan_api::values::rate;
+use xsan_api::values::{network_pair, rate};
 use xsan_api::{AcceptSite, ApiError, ChangeSite, InviteSite, SiteInfo};
 
 actions! {
@@ -35,6 +36,20 @@ fn ask_own_addresses(form: &mut Form<'_>) -> Vec<String> {
     addresses
 }
 
+fn ask_networks(form: &mut Form<'_>, old: &SiteInfo) -> Result<Option<BTreeMap<String, String>>, ClientError> {
+    let known = Vec::from_iter(old.networks.iter().map(|(theirs, ours)| format!("{theirs}={ours}")));
+    let hint = "What its guests get here in place of their networks or bridges, such as prod=dr, separated by commas.";
+    let typed = fields::items(
+        &form.optional(input("networks", "Networks", hint).or(&known.join(", ")).omitted()).unwrap_or_default(),
+    );
+    if typed == known {
+        return Ok(None);
+    }
+    // A network that keeps its name clears the list.
+    form.option("network", typed.iter().map(String::as_str).chain(typed.is_empty().then_some("default=default")));
+    Ok(Some(fields::labelled("Networks", typed.iter().map(|pair| network_pair(pair)).collect())?))
+}
+
 /// How this site receives replicas.
 fn ask_settings(cx: &Context, form: &mut Form<'_>, old: &SiteInfo) -> Result<ChangeSite, ClientError> {
     let unchanged =
@@ -53,7 +68,14 @@ fn ask_settings(cx: &Context, form: &mut Form<'_>, old: &SiteInfo) -> Result<Cha
     let addresses = form.optional(input("peer-addresses", "Addresses of the other site", hint).or(&known).omitted());
     let peer_addresses = addresses.map(|text| fields::items(&text)).filter(|addresses| *addresses != old.addresses);
     form.option("peer-address", peer_addresses.iter().flatten());
-    Ok(ChangeSite { pool, limit_bytes: limit_bytes?, peer_addresses })
+    let networks = ask_networks(form, old);
+    let options = [("false", "Wait for a failover at this site"), ("true", "Start its guests at once")];
+    let accepts =
+        form.select("handovers", "When the other site hands over", &old.accepts_handovers.to_string(), &options)
+            == "true";
+    let accepts_handovers = (accepts != old.accepts_handovers).then_some(accepts);
+    accepts_handovers.iter().for_each(|accepts| form.flag(&format!("accept-handovers={accepts}"), true));
+    Ok(ChangeSite { pool, limit_bytes: limit_bytes?, networks: networks?, accepts_handovers, peer_addresses })
 }
 
 async fn invite(cx: &Context) -> Planned<'_> {

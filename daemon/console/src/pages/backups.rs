@@ -25,7 +25,11 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
         (card("repositories", "Repositories", html! {}, repositories(cx, &all)))
         (card("schedules", "Schedules", actions::CREATE_SCHEDULE.unless(cx, obstacle, &[]), schedules(cx, &all)))
     };
-    Ok(Page { title: "Backups".to_owned(), tools: actions::ADD_REPOSITORY.primary(cx, &[]), body })
+    Ok(Page {
+        title: "Backups".to_owned(),
+        tools: html! { (crate::actions::recoveries::DRILL.button(cx, &[])) (actions::ADD_REPOSITORY.primary(cx, &[])) },
+        body,
+    })
 }
 
 fn repositories(cx: &Context, all: &[RepositoryInfo]) -> Markup {

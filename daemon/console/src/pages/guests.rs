@@ -3,11 +3,11 @@
 use crate::actions::guests as actions;
 use crate::context::Context;
 use crate::view::layout::Page;
-use crate::view::widgets::{Tone, badge, card, command, empty, fact, paged, table, with_actions};
+use crate::view::widgets::{Tone, badge, card, command, empty, fact, loaded, paged, table, with_actions};
 use crate::view::words;
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
-use xsan_api::{GuestInfo, GuestPoint, HealthCode, Protection};
+use xsan_api::{GuestInfo, GuestPoint, HealthCode, Protection, RestartRule, RestartState};
 
 fn protection(protection: Protection) -> Markup {
     badge(match protection {
@@ -20,11 +20,41 @@ fn protection(protection: Protection) -> Markup {
     })
 }
 
+fn restart(guest: &GuestInfo) -> Markup {
+    let Some(restart) = &guest.restart else { return html! { span.muted { "disabled" } } };
+    let tone = match restart.state {
+        RestartState::Ready => Tone::Good,
+        RestartState::Off | RestartState::Unknown => Tone::Neutral,
+        RestartState::Starting => Tone::Busy,
+        RestartState::Blocked | RestartState::Waiting => Tone::Warning,
+        RestartState::Failed => Tone::Bad,
+    };
+    html! {
+        (badge((tone, words::capitalized(&restart.state.to_string()))))
+        p.muted.small { "order " (restart.order) @if let Some(node) = &restart.successor { ", on " (node) } }
+        @if let Some(reason) = &restart.reason { p.muted.small { (words::prose(reason)) } }
+    }
+}
+
+fn rules(all: &[RestartRule]) -> Markup {
+    if all.is_empty() {
+        return empty("No guest is restarted", "The guests of a failed host stay off until you start them.");
+    }
+    let rows = html! {
+        @for one in all { tr data-key=(one.selection()) {
+            th scope="row" { (one.selection()) }
+            td { @if one.enabled { "enabled" } @else { "disabled" } }
+            td { @match one.order { Some(order) => (order), None => "-" } }
+        } }
+    };
+    table("Rules", &["Rule", "Restarts", "Order"].map(|it| (it, "")), rows)
+}
+
 fn node(guest: &GuestInfo) -> Markup {
     html! { @match &guest.node { Some(node) => a href=(route!("/hosts/{}", node)) { (node) }, None => "-" } }
 }
 
-pub(super) fn list(cx: &Context) -> Page {
+pub(super) async fn list(cx: &Context) -> Page {
     let (shown, pages) = paged(&cx.status.guests, cx.fields.text("page"), "/guests", &[]);
     let rows = html! {
         @for one in shown { tr data-key=(one.id) {
@@ -33,18 +63,27 @@ pub(super) fn list(cx: &Context) -> Page {
             td { (one.state) }
             td.nowrap { (words::bytes(one.live_bytes)) " of " (words::bytes(one.size)) }
             td { (protection(one.protection)) @if let Some(reason) = &one.reason { p.muted.small { (reason) } } }
+            td { (restart(one)) }
         } }
     };
     let guests = match shown {
         [] => empty("No guests", "The hosts report their guests of libvirt and Proxmox VE every minute."),
         _ => {
-            html! { (table("Guests", &["Name", "Host", "State", "Data", "Protection"].map(|it| (it, "")), rows)) (pages) }
+            html! { (table("Guests", &["Name", "Host", "State", "Data", "Protection", "Restart"].map(|it| (it, "")), rows)) (pages) }
         }
     };
-    let codes = [HealthCode::PROTECTION_GAP, HealthCode::SNAPSHOT_SCHEDULE_FAILED, HealthCode::BACKUP_GUEST_SKIPPED];
+    let codes = [
+        HealthCode::PROTECTION_GAP,
+        HealthCode::SNAPSHOT_SCHEDULE_FAILED,
+        HealthCode::BACKUP_GUEST_SKIPPED,
+        HealthCode::GUEST_DOWN,
+        HealthCode::GUEST_RESTARTED,
+        HealthCode::HA_BLOCKED,
+    ];
     let body = html! {
         (super::problems::section(cx, cx.status.problems.iter().filter(|it| codes.contains(&it.code)).collect()))
         (card("guests", "All guests", html! {}, guests))
+        (card("rules", "When a host fails", actions::RESTARTS.button(cx, &[]), loaded(&cx.client.list_restart_rules().await, |all| rules(all))))
     };
     Page { title: "Guests".to_owned(), tools: html! { a.button href="/backups" { "Restore from a repository" } }, body }
 }
@@ -54,6 +93,7 @@ fn facts(guest: &GuestInfo) -> Markup {
         (fact("Protection", html! { (protection(guest.protection)) " " (guest.reason.as_deref().unwrap_or_default()) }))
         (fact("State", guest.state.to_string()))
         (fact("Host", node(guest)))
+        (fact("Restart", html! { (restart(guest)) @for one in guest.restart.iter().flat_map(|it| &it.attempts) { p.small { (words::date(one.millis)) " " (one.to_string()) } } }))
         (fact("Data", format!("{} of {}", words::bytes(guest.live_bytes), words::bytes(guest.size))))
         @for disk in &guest.disks { (fact(&format!("Disk {}", disk.target), html! {
             @if disk.is_missing { (disk.volume) " " (badge((Tone::Bad, "Missing"))) }
@@ -108,7 +148,7 @@ pub(super) async fn one(cx: &Context, id: &str) -> Result<Page, ClientError> {
     };
     Ok(Page {
         title: format!("Guest {}", guest.name),
-        tools: actions::SNAPSHOT.primary(cx, &[("id", &guest.id)]),
+        tools: html! { (actions::RESTARTS.button(cx, &[("id", &guest.id)])) (actions::SNAPSHOT.primary(cx, &[("id", &guest.id)])) },
         body,
     })
 }

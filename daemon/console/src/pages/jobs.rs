@@ -4,10 +4,10 @@ use crate::actions::jobs as actions;
 use crate::context::Context;
 use crate::view::layout::Page;
 use crate::view::widgets::{Tone, badge, bar, card, empty, loaded, paged, table, with_actions};
-use crate::view::words;
+use crate::view::{recovery, states, words};
 use maud::{Markup, html};
 use xsan_api::text::{counted, in_words};
-use xsan_api::{HealthCode, JobInfo, JobKind, JobQuery, JobState, JobStatus};
+use xsan_api::{HealthCode, JobInfo, JobKind, JobQuery, JobStatus};
 
 /// Background work beyond this number is only counted.
 const LISTED_MAX: usize = 20;
@@ -59,20 +59,15 @@ pub(super) async fn of_volume(cx: &Context, name: &str) -> Markup {
 fn list(cx: &Context, jobs: &[&JobInfo]) -> Markup {
     let rows = html! {
         @for job in jobs { tr data-key=(job.id) {
-            @let tone = match job.state {
-                JobState::Succeeded => Tone::Good,
-                JobState::Failed => Tone::Bad,
-                JobState::Canceled => Tone::Neutral,
-                JobState::Running | JobState::Stopping => Tone::Busy,
-            };
             th scope="row" { (words::capitalized(job.kind.in_text())) }
             td { @match job.kind {
                 JobKind::Scrub => "all disks",
                 JobKind::RemoveDevice => (words::device(&job.subject)),
                 JobKind::Drain => (job.subject),
+                JobKind::Failover | JobKind::Handover | JobKind::Drill => a href=(recovery::page_of(job)) { (job.subject) },
                 _ => { @if cx.status.volume(&job.subject).is_ok() { a href=(route!("/volumes/{}", job.subject)) { (job.subject) } } @else { (job.subject) } },
             } }
-            td { @if job.waits_for.is_some() { (badge((Tone::Warning, "Waiting"))) } @else { (badge((tone, words::capitalized(job.state.in_text())))) } }
+            td { (badge(states::job(job))) }
             td.meter.small {
                 @if let Some(end) = job.ended_millis { p.muted { "Ended " (words::relative(end, cx.now_millis)) } }
                 @else if let Some((done, total)) = job.done_bytes.zip(job.total_bytes) {

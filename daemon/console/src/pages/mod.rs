@@ -13,6 +13,7 @@ mod overview;
 mod placement;
 mod pools;
 mod problems;
+mod recoveries;
 mod settings;
 mod sites;
 mod timeline;
@@ -32,7 +33,7 @@ pub(crate) async fn serve(cx: &Context, path: &str) -> Result<Page, ClientError>
         [] => Ok(overview::page(cx).await),
         ["hosts"] => Ok(hosts::map(cx).await),
         ["hosts", name] => hosts::node(cx, name).await,
-        ["guests"] => Ok(guests::list(cx)),
+        ["guests"] => Ok(guests::list(cx).await),
         ["guests", id] => guests::one(cx, id).await,
         ["volumes"] => Ok(volumes::list(cx)),
         ["volumes", name] => volume::page(cx, name).await,
@@ -43,6 +44,7 @@ pub(crate) async fn serve(cx: &Context, path: &str) -> Result<Page, ClientError>
         ["backups", name] => backups::repository(cx, name).await,
         ["sites"] => Ok(sites::page(cx).await),
         ["sites", name] => group::page(cx, name).await,
+        ["sites", "recoveries", id] => recoveries::one(cx, id).await,
         ["jobs"] => Ok(jobs::page(cx).await),
         ["access"] => access::page(cx).await,
         ["settings"] => Ok(settings::page(cx).await),

@@ -180,6 +180,12 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
         HealthCode::OVERBOOKED => settings::RESERVABLE.in_row(cx, "Set reservable IOPS", &[]),
         HealthCode::UPGRADE_HELD => settings::FINALIZE.in_row(cx, "Finalize the upgrade", &[]),
         HealthCode::KEY_MISSING => html! { a.button.small href="/settings#keys" { "Check the keys" } },
+        HealthCode::GUEST_DOWN | HealthCode::GUEST_RESTARTED | HealthCode::HA_BLOCKED => {
+            html! { a.button.small href="/guests#guests" { "Show the guests" } }
+        }
+        HealthCode::REPLICATION_PEER_SILENT => {
+            html! { (super::sites::take_over(cx, Some(&problem.subject))) a.button.small href="/sites#groups" { "Show the groups" } }
+        }
         _ if super::sites::concerns(problem) => {
             match cx.status.replication.iter().any(|group| group.name == problem.subject) {
                 true => html! { a.button.small href=(route!("/sites/{}", problem.subject)) { "Show the group" } },

@@ -18,6 +18,9 @@ pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) 
     let blocking = status.problems.iter().filter(|problem| nodes.iter().any(|node| problem.blocks_restart_of(node)));
     let blocking: Vec<&str> = blocking.map(|problem| problem.message.as_str()).collect();
     let (tone, verdict) = match outlook.survives {
+        Some(true) if outlook.guests.iter().any(|guest| guest.successor.is_none()) => {
+            (Tone::Warning, "all data stays available, but not all guests can be restarted")
+        }
         Some(true) if !interrupted.is_empty() => {
             (Tone::Warning, "all data stays available, but guests are interrupted")
         }
@@ -48,6 +51,7 @@ pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) 
             @for message in &blocking { li { (sentence(message)) } }
             @for reason in &outlook.reasons { li { (sentence(reason)) } }
             @for (label, volumes) in &lists { @if !volumes.is_empty() { li { (label) ": " (names(volumes)) "." } } }
+            @for guest in &outlook.guests { li { (sentence(&guest.to_string())) } }
             @if let Some(reason) = &outlook.no_rebuild { li { "No complete rebuild is possible. " (sentence(reason)) } }
             @if outlook.survives == Some(true) { li { "This assumes that the other disks have no undetected damage." } }
         }

@@ -2,7 +2,10 @@
 
 use super::widgets::Tone;
 use super::words::capitalized;
-use xsan_api::{ComplianceState, DeviceInfo, NodeStatus, ObjectCondition, Overview, PoolStatus, Severity, VolumeInfo};
+use xsan_api::{
+    ComplianceState, DeviceInfo, JobInfo, JobState, NodeStatus, ObjectCondition, Overview, PoolStatus, Severity,
+    VolumeInfo,
+};
 
 pub(crate) const REPLICA: (Tone, &str) = (Tone::Neutral, "Replica");
 
@@ -72,6 +75,17 @@ pub(crate) fn volume(volume: &VolumeInfo) -> (Tone, String) {
 pub(crate) fn pool(pool: &PoolStatus) -> (Tone, String) {
     let state = if pool.tolerates == 0 { (Tone::Neutral, "No redundancy") } else { (Tone::Good, "Healthy") };
     condition_or(pool.condition.as_ref(), state)
+}
+
+pub(crate) fn job(job: &JobInfo) -> (Tone, String) {
+    let tone = match job.state {
+        _ if job.waits_for.is_some() => return (Tone::Warning, "Waiting".to_owned()),
+        JobState::Succeeded => Tone::Good,
+        JobState::Failed => Tone::Bad,
+        JobState::Canceled => Tone::Neutral,
+        JobState::Running | JobState::Stopping => Tone::Busy,
+    };
+    (tone, capitalized(job.state.in_text()))
 }
 
 pub(crate) fn compliance(state: ComplianceState) -> (Tone, &'static str) {

@@ -24,7 +24,10 @@ fn a_refused_form_keeps_its_secrets_and_names_the_wrong_field() {
     browser.press("a[href^='/actions/add-target']");
     fields.iter().for_each(|(name, text)| browser.fill(name, text));
     browser.press("#submit");
-    assert_eq!(browser.evaluate("['#url', '#secret'].map(it => document.querySelector(it).value)"), json!([url, "s3cr3t"]));
+    assert_eq!(
+        browser.evaluate("['#url', '#secret'].map(it => document.querySelector(it).value)"),
+        json!([url, "s3cr3t"])
+    );
     assert!(browser.text("#notice").contains("Delay"), "{}", browser.text("main"));
     browser.fill("delay", "5s");
     browser.press("#submit");
@@ -97,7 +100,10 @@ fn the_tables_of_backups_fit_1024_pixels_and_a_volume_is_restored_instantly() {
 fn a_viewer_is_shown_no_address_that_may_refuse_clients() {
     let Some((mut browser, cluster)) = session(&["vm1"]) else { return };
     browser.press(".user button");
-    browser.fill("token", cluster.ok(&["api-token", "create", "guest", "--role", "viewer"])["token"].as_str().expect("a token"));
+    browser.fill(
+        "token",
+        cluster.ok(&["api-token", "create", "guest", "--role", "viewer"])["token"].as_str().expect("a token"),
+    );
     browser.press("button");
     browser.wait_for("h1", "Overview");
     browser.open("/volumes/vm1");

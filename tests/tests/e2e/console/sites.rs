@@ -182,3 +182,66 @@ fn a_group_is_created_for_one_guest_or_for_all() {
     assert_eq!(east.ok("replication show all")["excluded_guests"], json!([]));
     browser.assert_accessible();
 }
+
+#[test]
+fn the_guests_of_a_lost_site_are_tested_taken_over_and_returned_without_a_shell() {
+    let [mut east, west] = crate::recoveries::sites();
+    let Some(mut browser) = Browser::start(&east.cluster.home()) else { return };
+    let browser = &mut browser;
+    let sites_page = |browser: &mut Browser, site: &crate::all_guests::Site, earlier_log_bytes: usize| {
+        log_in(browser, || site.cluster.log().split_off(earlier_log_bytes));
+        format!("{}/sites", browser.evaluate("location.origin").as_str().expect("an origin"))
+    };
+    let at_west = sites_page(browser, &west, 0);
+    let succeeds = |browser: &mut Browser, state: &str| {
+        browser.wait_for(".page-head", "Succeeded");
+        browser.wait_for("#items", state);
+        browser.assert_accessible();
+    };
+    browser.open(&at_west);
+    act(
+        browser,
+        "change-site",
+        &[("networks", "prod=dr, a=b")],
+        "xsan replication peer set east --network 'prod=dr' --network 'a=b'",
+    );
+    act(browser, "schedule-drill", &[], "xsan drill schedule --every 1w");
+    act(browser, "remove-drill-schedule", &[], "xsan drill schedule --remove");
+    act(browser, "drill", &[("names", "dr-db")], "xsan drill run dr-db");
+    succeeds(browser, "Booted in");
+
+    east.cluster.kill();
+    ["db", "web"].iter().for_each(|guest| east.remove(&format!("{guest}.runs")));
+    browser.open("/");
+    browser.wait_for("#problems", "Cannot reach site east");
+    browser.assert_accessible();
+    browser.press("#problems a[href^='/actions/fail-over']");
+    browser.wait_for("#items", "Will start");
+    browser.wait_for("#loss", "The data is up to");
+    browser.assert_accessible();
+    browser.fill("confirm", "failover");
+    browser.press("#submit");
+    succeeds(browser, "Started");
+    assert!(west.root.join("web.runs").exists() && !west.root.join("old.runs").exists());
+    browser.open("/guests");
+    act(browser, "set-restarts", &[], "xsan virt ha enable --all-guests");
+    browser.wait_for("#guests", "Blocked");
+    browser.assert_accessible();
+
+    let earlier = east.cluster.log().len();
+    east.cluster.start();
+    let at_east = sites_page(browser, &east, earlier);
+    browser.open(&at_east);
+    act(browser, "hand-over", &[], "xsan replication handover");
+    succeeds(browser, "Done");
+    crate::recoveries::until(&west, "virt show web", |it| it["protection"] == "protected");
+    browser.open(&at_west);
+    act(browser, "hand-over", &[], "xsan replication handover");
+    succeeds(browser, "Done");
+    browser.open(&at_east);
+    browser.wait_for("#recoveries", "Failover");
+    browser.assert_accessible();
+    browser.press("#recoveries tbody a");
+    succeeds(browser, "Started");
+    assert!(east.root.join("web.runs").exists() && !west.root.join("web.runs").exists());
+}
