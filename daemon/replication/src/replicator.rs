@@ -3,12 +3,12 @@
 use crate::records::{Group, Named, Peer, Role};
 use crate::site::{Site, key_of};
 use crate::{source, watch};
-use std::time::Duration;
-use xsan_types::VolumeId;
 use std::mem::DropGuard;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use xsan_env::Mutex;
 use xsan_env::runtime::AbortOnDrop;
+use xsan_types::VolumeId;
 use xsan_wire::site::{Channel, SiteKey, SiteService};
 
 /// The connections of peers, and those of clusters that can only show an invitation. Further ones are closed.

@@ -172,4 +172,3 @@ pub fn accept(view: &MetaState, records: &mut Transaction) -> Option<Vec<String>
         Some(groups)
     })
 }
-

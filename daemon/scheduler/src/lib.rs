@@ -45,10 +45,10 @@ mod verifier;
 mod watcher;
 
 pub use cut::Selected;
-pub use power::LibvirtPower;
 pub use inspection::Inspected;
 pub use meter::Meter;
 pub use points::Author;
+pub use power::LibvirtPower;
 pub use repositories::NamedRepository;
 pub use restarts::arrivals::Arrival;
 pub use restarts::{AskStanding, lease};

@@ -66,7 +66,11 @@ pub async fn act_on(
     };
     let done = env.timeout(ACTION_TIMEOUT, acting).await.unwrap_or_else(|| Err(crate::guests::no_response()));
     done.inspect_err(|error| {
-        tracing::warn!(?action, error = error.message, "libvirt has not confirmed that all guests are paused or resumed")
+        tracing::warn!(
+            ?action,
+            error = error.message,
+            "libvirt has not confirmed that all guests are paused or resumed"
+        )
     })
     .is_ok()
 }
