@@ -1,6 +1,6 @@
 //! Accepts the connections of other sites.
 
-use crate::records::{Group, Named, Peer, Role};
+use crate::records::{Group, Named, Peer};
 use crate::site::{Site, key_of};
 use crate::{source, watch};
 use std::mem::DropGuard;
@@ -33,8 +33,7 @@ async fn veto(site: Site, volumes: Vec<VolumeId>) -> Option<String> {
     let name = volumes.iter().find_map(|volume| view.replicated(*volume))?.group;
     let peer = Group::get(&view, &name).ok()??.peer;
     member.env.timeout(ASKS_FOR, watch::poll(&site, &peer)).await;
-    let group = Group::get(&member.view(), &name).ok()??;
-    let has_taken_over = group.seen.is_some_and(|seen| seen.role == Role::Primary && seen.epoch > group.epoch);
+    let has_taken_over = crate::takeover::is_superseded(&member.view(), &name);
     has_taken_over.then(|| format!("site {peer} has taken group {name} over; run `xsan replication handover` here"))
 }
 

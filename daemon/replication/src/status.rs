@@ -287,7 +287,7 @@ pub(crate) fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault
         return conflict(
             format!("both this site and {peer} are the primary of group {name}; the later promotion was at {later}"),
             format!(
-                "stop the guests at the site that should follow, and run `{demote}` there; its own writes are kept as snapshots{}",
+                "stop the guests at the site that should follow, and run `{demote}` there; its own writes are kept as snapshots. At the site of the earlier promotion, `xsan replication handover` does that for all such groups{}",
                 if_lost.unwrap_or_default()
             ),
         );

@@ -129,6 +129,12 @@ pub fn startup(view: &MetaState, name: &str, data_millis: u64) -> Result<(u16, b
     Ok((takeover.order(view, &Rules::of(view), &group, group.guest(view).as_ref()), starts))
 }
 
+/// Whether the peer was promoted after this site, as far as it knows.
+pub fn is_superseded(view: &MetaState, name: &str) -> bool {
+    let is_later = |group: Group| group.seen.is_some_and(|seen| seen.role == Role::Primary && seen.epoch > group.epoch);
+    Group::get(view, name).ok().flatten().is_some_and(is_later)
+}
+
 /// The names of all groups.
 pub fn group_names(view: &MetaState) -> Vec<String> {
     Group::all(view).map(|(name, _)| name.to_owned()).collect()

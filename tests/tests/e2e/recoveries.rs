@@ -138,8 +138,14 @@ fn one_command_takes_over_a_lost_site_and_two_return_its_guests() {
     assert_eq!((calls(&west).as_str(), west.read(&tpm("old")).as_str()), ("start db, start web, ", "first"));
     assert!(west.read("web.xml").contains("<source network='dr'/>"));
     west.write(&tpm("web"), "second");
+    assert_eq!(west.ok("virt ha enable old")[0]["restart"]["attempts"], json!([]));
 
     east.cluster.start();
+    assert!(west.run("replication failover dr-db --force --yes --before 1s").stderr.contains("promoted already"));
+    eventually("the refusal at the site that has taken over", || {
+        let refusal = west.run("replication handover --yes").stderr;
+        refusal.contains("run this command at east").ok_or(refusal)
+    });
     assert_eq!(east.run("replication handover --yes").code, 0);
     until(&west, "virt list", |guests| all(guests, |it| it["protection"] == "protected"));
     assert_eq!(west.run("replication handover --yes").code, 0);
@@ -171,6 +177,12 @@ fn a_guest_that_cannot_move_stops_no_other_and_a_repeated_command_completes_it()
     assert_eq!(stages(&west, "replication failover --yes"), (taken, 3));
     assert!(west.run("health").has_problem("GUEST_DOWN", "db", &["it is broken"]) && west.read("evil.xml").is_empty());
     west.remove("db.fails");
+    east.remove("web.runs");
+    assert_eq!(
+        east.ok("replication handover dr-web --dry-run")["items"][0]["starts"],
+        true,
+        "it was ended for the handover"
+    );
     assert_eq!(stages(&west, "replication failover dr-db --yes"), (json!({ "db": "started" }), 0));
     assert_eq!(
         (east.ok("replication show dr-web")["role"].clone(), west.ok("replication show dr-evil")["role"].clone()),

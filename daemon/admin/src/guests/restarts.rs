@@ -56,7 +56,7 @@ fn change(view: &MetaState, records: &mut Transaction, selector: &Selector, requ
     }
     rules.set(view, records);
     for (id, mut guest) in selected {
-        if request.enabled {
+        if request.enabled && guest.restart.due.is_some() {
             guest.restart.attempts.retain(|attempt| attempt.outcome.is_none());
         } else if guest.restart.due.is_some() && rules.order(view, id, &guest).is_none() {
             guest = canceled(guest);

@@ -97,7 +97,14 @@ pub(super) async fn plan(
         } else {
             (item.shown.point, item.shown.data_millis) = (None, None);
         }
-        if group.role != ReplicationRole::Primary && item.shown.stage != RecoveryStage::Failed {
+        if group.role == ReplicationRole::Primary && request.before_millis.is_some() {
+            let again = command!("replication failover {}", group.name);
+            item = item.failed(obstacle(format!(
+                "it is promoted already, so --before cannot change its data; `{again}` keeps that"
+            )));
+        } else if group.role == ReplicationRole::Primary && !group.awaits_guest {
+            item = item.at(RecoveryStage::Done).noting("it is promoted already".to_owned());
+        } else if group.role != ReplicationRole::Primary && item.shown.stage != RecoveryStage::Failed {
             let contact = contacts.get(peer).and_then(Option::as_ref);
             let promotion = promotion(request, &item.shown);
             if let Err(error) =

@@ -4,10 +4,13 @@ use super::run::{Pass, obstacle};
 use super::{Item, Planned, groups};
 use crate::backup_schedules::scheduler;
 use crate::handler::Admin;
+use crate::jobs::{self, Job, Work};
 use crate::replication::site;
-use std::collections::BTreeMap;
+use raft_meta::MetaState;
+use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::{
-    ApiError, GuestState, RecoveryItem, RecoveryStage, ReplicationInfo, ReplicationRole, StartRecovery, command,
+    ApiError, GuestState, RecoveryItem, RecoveryKind, RecoveryStage, ReplicationInfo, ReplicationRole, StartRecovery,
+    command,
 };
 use xsan_cluster::ClusterError;
 use xsan_cluster::guests::GuestRecord;
@@ -18,6 +21,20 @@ use xsan_scheduler::Action;
 
 /// A guest that is still booting ignores the request to shut down.
 const ASK_EVERY_SECONDS: u32 = 15;
+
+/// The groups whose guests were running when a handover failed within the last hour. The operator may have ended them for it.
+fn asked_to_stop(view: &MetaState, now_millis: u64) -> BTreeSet<String> {
+    let is_recent = |job: &Job| {
+        matches!(&job.work, Work::Recover(it) if it.kind == RecoveryKind::Handover)
+            && job.ended_millis.is_some_and(|end| now_millis.abs_diff(end) < 3_600_000)
+    };
+    let items = jobs::ended(view).filter(|(_, job)| is_recent(job)).flat_map(|(id, _)| Item::all(view, id));
+    // The last attempt for each group counts.
+    let last = BTreeMap::from_iter(
+        items.map(|Item { shown, .. }| (shown.source, shown.starts && shown.stage == RecoveryStage::Failed)),
+    );
+    last.into_iter().filter_map(|(group, has_run)| has_run.then_some(group)).collect()
+}
 
 pub(super) async fn plan(
     admin: &Admin,
@@ -31,7 +48,14 @@ pub(super) async fn plan(
                 .insert(group.peer.clone(), group::refresh(site(admin)?, &group.name).await?.map_err(ApiError::from));
         }
     }
-    let view = admin.cluster.view();
+    let (view, mut groups) = (admin.cluster.view(), groups(admin, request, is_fit)?);
+    let is_lost =
+        |it: &ReplicationInfo| it.role == ReplicationRole::Primary && takeover::is_superseded(&view, &it.name);
+    // A site that returns keeps the groups that the other one has not taken.
+    if request.names.is_empty() && groups.iter().any(is_lost) {
+        groups.retain(is_lost);
+    }
+    let stopped = asked_to_stop(&view, admin.cluster.time().millis);
     let plan = |group: ReplicationInfo| {
         let (peer, guest) = (&group.peer, takeover::guest(&view, &group.name));
         let (order, _) = takeover::startup(&view, &group.name, 0).unwrap_or_default();
@@ -42,12 +66,15 @@ pub(super) async fn plan(
             source: group.name.clone(),
             guest: group.guest.clone(),
             order,
-            starts: runs && !has_taken_over,
+            starts: (runs || stopped.contains(&group.name)) && !has_taken_over,
             node,
             ..Default::default()
         };
         let item = Item { shown, guest: guest.as_ref().map(|(id, _)| *id), since_millis: 0 };
-        if has_taken_over {
+        let has_won = has_taken_over && !takeover::is_superseded(&view, &group.name);
+        if has_won {
+            warnings.push(format!("THIS site has taken over from {peer}. A handover here returns to the data of {peer}, and keeps the writes of this site only as snapshots."));
+        } else if has_taken_over {
             warnings.push(format!("Site {peer} has taken over. This site becomes its replica, and keeps its own later writes as snapshots."));
         } else if !Takeover::of(&view, peer).peer_accepts {
             warnings.push(format!("Site {peer} does not accept handovers. The guests stay off until `xsan replication failover` is run there."));
@@ -55,6 +82,9 @@ pub(super) async fn plan(
         let refusal = match contacts.get(peer) {
             _ if group.role == ReplicationRole::Replica => Some("this site is its replica already".to_owned()),
             Some(Err(error)) => Some(error.message.clone()),
+            _ if has_won && request.names.is_empty() => {
+                Some(format!("run this command at {peer}, or name the group to give up the data of this site"))
+            }
             _ if group.age_seconds.is_none() && !has_taken_over => {
                 Some(format!("site {peer} has no recovery point of it yet"))
             }
@@ -69,7 +99,7 @@ pub(super) async fn plan(
             None,
         )
     };
-    Ok(groups(admin, request, is_fit)?.into_iter().map(plan).collect())
+    Ok(groups.into_iter().map(plan).collect())
 }
 
 /// Offers all groups at once, so that the other site can keep their order.
@@ -112,7 +142,7 @@ pub(super) async fn advance(pass: &Pass<'_>, item: Item) -> Result<Item, Cluster
         }
         (RecoveryStage::Planned, None) => Ok(item.at(RecoveryStage::Stopping)),
         (RecoveryStage::Stopping, Some(_)) if pass.waited(&item) >= pass.wait_seconds() => Err(obstacle(format!(
-            "the guest has not shut down within {} s, and stays at this site",
+            "the guest has not shut down within {} s, and stays at this site; end it, and repeat the handover",
             pass.wait_seconds()
         ))),
         (RecoveryStage::Stopping, Some((id, _))) => {

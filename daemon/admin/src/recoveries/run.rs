@@ -89,6 +89,7 @@ impl Pass<'_> {
             .ok_or_else(|| obstacle("the guest is gone"))?;
         if guest.restart.due.is_none() {
             let has_started = guest.is_active()
+                || !item.shown.starts && guest.is_defined()
                 || guest.restart.attempts.last().is_some_and(|it| it.outcome == Some(Outcome::Started));
             item.shown.node = Some(node_name(&view, guest.node));
             return has_started.then(|| item.at(then)).ok_or_else(|| obstacle("its start was canceled"));

@@ -33,6 +33,7 @@ pub fn outlook(facts: &Facts, lost: &BTreeSet<NodeId>, volumes: &[VolumeOutlook]
             .iter()
             .find(is_needed)
             .map_or(placed, |it| Err(Some(format!("its volume {} would be unavailable", it.name))));
+        let placed = excuse(&facts.view, guest.node).map_or(placed, |why| Err(Some(why)));
         let successor = placed.as_ref().ok().map(|node| node_name(&facts.view, *node));
         GuestOutlook {
             name: guest.name.clone(),
@@ -66,7 +67,10 @@ fn problem(guest: &GuestRecord, info: &RestartInfo, now_millis: u64) -> Option<P
         RestartState::Waiting if guest.is_proxmox => None,
         RestartState::Waiting => failed(
             format!("guest {name} is down, and its start waits: {reason}"),
-            format!("correct that, and it starts by itself; `{}` keeps it off", command!("virt ha disable {}", name)),
+            format!(
+                "it is started once nothing prevents that, and you can start it by hand (docs/recover/host.md); `{}` keeps it off",
+                command!("virt ha disable {}", name)
+            ),
         ),
         _ => {
             let is_recent =
@@ -148,7 +152,7 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, now_millis: u64) -> Vec
         let message =
             format!("the guests of {node} would be restarted without need if its daemon were absent for 20 s");
         let advice = "run `systemctl enable --now xsan-guests` there";
-        problems.push(Problem::new(HealthCode::HA_BLOCKED, Severity::Info, &node, message, advice));
+        problems.push(Problem::new(HealthCode::HA_BLOCKED, Severity::Warning, &node, message, advice));
     }
     problems
 }
@@ -174,7 +178,6 @@ pub(crate) fn events(before: &MetaState, now: &MetaState, reported: &mut Vec<(&'
             let (kind, message) = match &attempt.outcome {
                 None => continue,
                 Some(Outcome::Postponed(_)) if old.restart.attempts.iter().any(is_repeated) => continue,
-                Some(Outcome::Started) if old.restart.due.is_some_and(|due| due.stays_off) => continue,
                 Some(Outcome::Started) => ("guest_started", format!("guest {name} was started on {node}")),
                 Some(Outcome::Failed(cause) | Outcome::Postponed(cause)) => {
                     ("guest_start_failed", format!("guest {name} could not be started on {node}: {cause}"))

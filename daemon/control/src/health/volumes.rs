@@ -66,7 +66,7 @@ pub(super) fn unserved(seen: &Seen<'_>, found: &mut Vec<Problem>) {
         let text = format!("no node is serving {}: {reason}", these(&group));
         let advice = match seen.facts.metadata_answers {
             true if has_guests => {
-                "any host serves guests that reconnect; if their own host has failed, power it off, run \
+                "any host serves guests that reconnect; if their own host has failed and their restarts are off, power it off, run \
                  `xsan volume fence NAME` for each volume, and restart them on another host"
             }
             true => {

@@ -119,6 +119,9 @@ impl Scheduler {
             let mut guest = concluded(before, outcome.clone(), self.member.time().millis);
             if runs {
                 (guest.state, guest.boot, guest.starts) = (GuestState::Running, boot, guest.starts.saturating_add(1));
+            } else if outcome == Outcome::Started {
+                // It was only defined.
+                guest.restart.attempts.clear();
             }
             GuestRecord::set(view, records, id, Some(&guest));
             Ok(guest.name)
