@@ -56,6 +56,10 @@ impl Restore {
         })
     }
 
+    pub(crate) fn name(&self) -> String {
+        self.destination.volume().name.clone()
+    }
+
     fn of(client: &Client, backup: BackupId, destination: Destination) -> Self {
         let is_imported = destination.volume().source.is_some();
         Self { client: client.clone(), backup, destination, has_gaps: false, is_imported }

@@ -131,6 +131,11 @@ impl<'a> Restores<'a> {
         Restore::finish(&mut self.volumes).await
     }
 
+    /// The names of the volumes so far.
+    pub fn names(&self) -> Vec<String> {
+        self.volumes.iter().map(Restore::name).collect()
+    }
+
     /// Deletes the volumes, unless they have all their data, and describes the outcome for each.
     pub async fn undo(self) -> Vec<String> {
         let mut outcomes = Vec::new();

@@ -3,7 +3,7 @@
 use crate::system::OpenRepository;
 use std::sync::Arc;
 use tokio::sync::oneshot;
-use xsan_api::{ApiError, RestoreGuest};
+use xsan_api::{ApiError, IncompleteInfo, MarkIncomplete, RestoreGuest};
 use xsan_backup::OnProgress;
 use xsan_backup_client::{Catalog, GuestRestoreOptions, Observer, RestoreOptions, Restores};
 use xsan_env::Mutex;
@@ -35,11 +35,25 @@ impl OpenRepository {
                 result = Box::pin(this.define(&mut restores, &backup, &guest, on_progress)) => result,
             };
             if let Err(error) = &mut result {
+                let names = restores.names();
                 error.message.extend(restores.undo().await.into_iter().map(|outcome| format!("; {outcome}")));
+                for name in names {
+                    this.abandon(&name).await;
+                }
             }
             drop(sender.send(result));
         }));
         result.await.unwrap_or_else(|_| Err(stopped()))
+    }
+
+    /// A mark counts as running while its process does, and this one outlasts the restore.
+    async fn abandon(&self, name: &str) {
+        let Some(mark) = self.client.volume(name).await.ok().and_then(|volume| volume.incomplete) else { return };
+        let IncompleteInfo { token, operation, .. } = mark;
+        let mark = MarkIncomplete { token, operation, replaces: Some(token), process: None };
+        if let Err(error) = self.client.mark_incomplete(name, &mark).await {
+            tracing::warn!(%error, volume = name, "the restore of this volume has ended, but is still shown as running");
+        }
     }
 
     async fn define(

@@ -9,7 +9,7 @@ use xsan_env::Env;
 const NAME: &str = "dev-console";
 const VALID_SECONDS: u64 = 30 * 86_400;
 /// The cluster is usable without the link, so its start does not wait longer.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Replaces the token of the previous start, and returns the link, or why there is none.
 pub(super) async fn link(env: &Env, admin_socket: PathBuf, url: &str) -> String {

@@ -144,7 +144,10 @@ fn sites_are_paired_and_a_group_fails_over_and_back_without_a_shell() {
     browser.wait_for("#summary", "Role here\nprimary");
     assert_eq!(west.ok(1, &["replication", "show", "shop"])["volumes"], json!(["db"]));
 
-    east.restart(1);
+    let earlier = east.log().len();
+    east.start();
+    log_in(browser, || east.log().split_off(earlier));
+    let at_east = browser.evaluate("location.origin").as_str().expect("an origin").to_owned();
     group(browser, &at_east);
     browser.wait_for(".page-head", "Conflict");
     browser.assert_accessible();
