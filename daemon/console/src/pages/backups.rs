@@ -137,7 +137,7 @@ fn guest_backups(cx: &Context, repository: &RepositoryInfo, backups: &[&GuestBac
             td { (words::date(backup.made_at_millis)) }
             td.code { (backup.id) @if backup.damaged { " " (badge((Tone::Bad, "Damaged"))) } }
             @if backup.is_proxmox {
-                @let restore = xsan_api::command!("virt restore {}", backup.id).options("from", &repository.place).options("key-file", &repository.key_file);
+                @let restore = xsan_api::command!("virt restore {} --from {}", backup.id, repository.place.as_deref().unwrap_or("PLACE")).options("key-file", &repository.key_file);
                 td { p.muted.small { "To restore it, run this on a host of Proxmox VE:" } (command(&restore.to_string())) }
             } @else {
                 td.actions { (guests::RESTORE.in_row(cx, "Restore", &[("of-repository", &repository.name), ("id", &backup.id)])) }
