@@ -201,6 +201,12 @@ impl Hosts {
 
     /// Starts all processes.
     pub fn start(&mut self) {
+        self.start_processes();
+        self.wait_until_whole(1);
+    }
+
+    /// As [`Hosts::start`], for a cluster that will not be healthy.
+    pub fn start_processes(&mut self) {
         if self.network.is_some() || !self.machines.is_empty() {
             (1..=self.count()).for_each(|node| self.restart(node));
         } else {
@@ -213,7 +219,6 @@ impl Hosts {
                 false => panic!("xsan dev has ended:\n{}", self.cluster.log()),
             });
         }
-        self.wait_until_whole(1);
     }
 
     /// SIGTERM to all of them.

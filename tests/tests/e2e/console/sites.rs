@@ -145,7 +145,7 @@ fn sites_are_paired_and_a_group_fails_over_and_back_without_a_shell() {
     assert_eq!(west.ok(1, &["replication", "show", "shop"])["volumes"], json!(["db"]));
 
     let earlier = east.log().len();
-    east.start();
+    east.start_processes();
     log_in(browser, || east.log().split_off(earlier));
     let at_east = browser.evaluate("location.origin").as_str().expect("an origin").to_owned();
     group(browser, &at_east);
