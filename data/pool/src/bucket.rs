@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, Env, Moment, Mutex, RwLock};
+use xsan_env::{Buf, Env, Moment, Mutex, MutexGuard, RwLock};
 use xsan_types::{SegmentName, VolumeId};
 
 /// How often something is read that turns out to be wrong.
@@ -20,6 +20,8 @@ const TAIL_BYTES: usize = 4096;
 /// Before it is tried again to remove what a bucket has of a deleted volume; doubles with each failure.
 const FORGET_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const FORGET_AGAIN_AFTER_MAX: Duration = Duration::from_secs(3600);
+/// A guest repeats a read that has failed, so nobody waits for one that is older.
+pub const FAILED_READ_COUNTS_FOR: Duration = Duration::from_mins(5);
 /// The shortest and the longest time without a failed write before the bucket is probed.
 const PROBE_AFTER: (Duration, Duration) = (Duration::from_secs(30), Duration::from_mins(30));
 
@@ -66,7 +68,8 @@ pub trait Bucket: Send + Sync + 'static {
 #[derive(Default)]
 pub(crate) struct Cold {
     setting: RwLock<(Cooling, Option<Arc<dyn Bucket>>)>,
-    pub(crate) troubles: Mutex<Troubles>,
+    troubles: Mutex<Troubles>,
+    last_read: Mutex<Moment>,
     failed_writes: AtomicU64,
     /// When an object was first missing after its upload, since the last one that was found.
     missing_since: Mutex<Option<Moment>>,
@@ -104,7 +107,15 @@ impl Cold {
     }
 
     fn note_read<T>(&self, now: Moment, answer: Result<T, String>) -> Result<T, StoreError> {
-        note(&mut self.troubles.lock().reads, now, answer)
+        let mut troubles = self.troubles(now);
+        *self.last_read.lock() = now;
+        note(&mut troubles.reads, now, answer)
+    }
+
+    pub(crate) fn troubles(&self, now: Moment) -> MutexGuard<'_, Troubles> {
+        let mut troubles = self.troubles.lock();
+        troubles.reads.take_if(|_| now.since(*self.last_read.lock()) > FAILED_READ_COUNTS_FOR);
+        troubles
     }
 }
 

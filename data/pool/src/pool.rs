@@ -183,7 +183,7 @@ impl Pool {
 
     /// What is wrong with the bucket.
     pub fn bucket_troubles(&self) -> Troubles {
-        self.cold.troubles.lock().clone()
+        self.cold.troubles(self.env.now()).clone()
     }
 
     /// Its identity.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::mem::DropGuard;
 use std::time::Duration;
 use xsan_env::{Env, Moment, Mutex};
+use xsan_pool::FAILED_READ_COUNTS_FOR;
 
 /// Waiting reads are reported after this time without any response.
 const REPORTED_AFTER: Duration = Duration::from_secs(10);
@@ -17,8 +18,15 @@ struct State {
     /// The start of each running read, oldest first.
     pending: BTreeMap<u64, Moment>,
     succeeded_at: Moment,
+    failed_at: Moment,
     /// Since when reads have failed, and the last error.
     failure: Option<(Moment, String)>,
+}
+
+impl State {
+    fn failure(&self, now: Moment) -> Option<(Moment, String)> {
+        self.failure.clone().filter(|_| now.since(self.failed_at) <= FAILED_READ_COUNTS_FOR)
+    }
 }
 
 impl Reads {
@@ -35,19 +43,32 @@ impl Reads {
         let result = read.await;
         drop(pending);
         let mut state = self.0.lock();
-        let since = state.failure.take().map_or(started_at, |(since, _)| since);
+        let since = state.failure(env.now()).map_or(started_at, |(since, _)| since);
         match &result {
-            Ok(_) => state.succeeded_at = env.now(),
-            Err(error) => state.failure = Some((since, error.clone())),
+            Ok(_) => (state.succeeded_at, state.failure) = (env.now(), None),
+            Err(error) => (state.failed_at, state.failure) = (env.now(), Some((since, error.clone()))),
         }
         result
     }
 
     pub(crate) fn trouble(&self, now: Moment) -> Option<(Moment, String)> {
         let state = self.0.lock();
-        state.failure.clone().or_else(|| {
+        state.failure(now).or_else(|| {
             let since = state.succeeded_at.max(*state.pending.values().next()?);
             (now.since(since) >= REPORTED_AFTER).then(|| (since, crate::no_response(now.since(since))))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_read_that_nobody_repeats_is_no_longer_a_trouble() {
+        let (began, second) = (Moment::default(), Duration::from_secs(1));
+        let reads = Reads(Mutex::new(State { failure: Some((began, "503".into())), ..State::default() }));
+        let is_troubled = |after| reads.trouble(began.after(after)).is_some();
+        assert_eq!([second, FAILED_READ_COUNTS_FOR + second].map(is_troubled), [true, false]);
     }
 }
