@@ -12,6 +12,13 @@ use std::path::{Path, PathBuf};
 /// Followed by the user id.
 const LINKS: &str = "/dev/shm/xsan-links-";
 
+/// Whether two paths lead to the same socket. It need not exist: a daemon removes its sockets before it has stopped.
+pub fn is_same(one: &Path, other: &Path) -> bool {
+    let identity = |path: Option<&Path>| path?.metadata().map(|found| (found.dev(), found.ino())).ok();
+    let are_same = |one, other| identity(one).is_some_and(|one| identity(other) == Some(one));
+    are_same(Some(one), Some(other)) || one.file_name() == other.file_name() && are_same(one.parent(), other.parent())
+}
+
 /// The path of the NBD socket in `dir`, for a URI. Creates the link if one is needed.
 pub fn nbd_socket(dir: &Path) -> PathBuf {
     let linked = dir.to_string_lossy().contains(['&', '%']).then(|| link_to(dir).ok()).flatten();

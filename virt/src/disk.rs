@@ -2,7 +2,7 @@
 
 use crate::{Error, error};
 use std::net::SocketAddr;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::Client;
@@ -209,12 +209,6 @@ pub(crate) fn parse_virtio_socket(path: &Path) -> Option<(&Path, Socket<'_>)> {
     folder.ends_with(VIRTIO_FOLDER).then_some((folder.parent()?, socket))
 }
 
-/// Whether two paths lead to the same existing file.
-pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
-    let identity = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
-    identity(one).is_some_and(|one| identity(other) == Some(one))
-}
-
 /// A vhost-user disk at this host's socket. Like an NBD disk, it selects the volume by name. The guest must share its memory.
 pub(crate) async fn virtio(
     status: &ClusterStatus,
@@ -250,7 +244,9 @@ async fn wait_for_socket(path: &Path, socket: &Path, volume: &str) -> Result<(),
     let text = format!("volume {volume} has no vhost-user socket at {}", path.display());
     let env = os::OsRuntime::current();
     let until = env.now().after(SOCKET_APPEARS_WITHIN);
-    while !is_same_file(path, socket) || !std::fs::metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
+    while !socket_alias::is_same(path, socket)
+        || !std::fs::metadata(path).is_ok_and(|found| found.file_type().is_socket())
+    {
         if env.now() > until {
             let next = "see the daemon's log; usually its limit on open files is too low: raise LimitNOFILE and restart it, \
                         or omit --virtio to use NBD";
@@ -292,6 +288,18 @@ mod tests {
         assert_eq!(at_address("nbd://10.0.0.50:10809/vm1").as_deref(), Some("<host name='10.0.0.50' port='10809'/>"));
         assert_eq!(at_address("nbd://[fd00::50]:10809/vm1").as_deref(), Some("<host name='fd00::50' port='10809'/>"));
         assert_eq!(at_address("nbd+unix:///vm1?socket=/s"), None);
+    }
+
+    #[test]
+    fn a_socket_is_still_this_daemons_while_that_stops() {
+        let root = tempfile::tempdir().expect("a directory");
+        let [dir, link] = ["dir", "link"].map(|name| root.path().join(name));
+        std::fs::create_dir(&dir).and_then(|()| std::os::unix::fs::symlink(&dir, &link)).expect("a link");
+        let is_own = |path: PathBuf| socket_alias::is_same(&path, &dir.join("nbd.sock"));
+        assert_eq!(
+            [link.join("nbd.sock"), link.join("other"), root.path().join("nbd.sock")].map(is_own),
+            [true, false, false]
+        );
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::xml::child;
 use roxmltree::{Node, NodeId};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use xsan_api::{ClusterStatus, NBD_PORT, VOLUME_SOCKETS_FOLDER, VolumeInfo};
+use xsan_api::{ClusterStatus, NBD_PORT, VOLUME_SOCKETS_FOLDER, VolumeInfo, socket_alias};
 use xsan_gateway::gate::READ_ONLY_SUFFIX;
 use xsan_types::VolumeId;
 
@@ -111,7 +111,8 @@ impl Layer {
     /// The volume or snapshot that it asks this cluster for, which need not exist. `None`: its socket or address is another
     /// server's, whatever it is named.
     pub fn name_in(&self, status: &ClusterStatus) -> Option<String> {
-        let is_own_socket = |socket: &Path| disk::nbd_socket(status).is_ok_and(|own| disk::is_same_file(socket, &own));
+        let is_own_socket =
+            |socket: &Path| disk::nbd_socket(status).is_ok_and(|own| socket_alias::is_same(socket, &own));
         let is_own = match &self.server {
             Server::Nbd(socket) => is_own_socket(socket),
             Server::Virtio(Some(dir)) => is_own_socket(&dir.join("nbd.sock")),

@@ -3,10 +3,10 @@
 //! Nothing here may call libvirt, whose workers may all be waiting for such a QEMU.
 
 use crate::definition::{self, Layer};
-use crate::disk::is_same_file;
 use rustix::process::{FlockType, fcntl_getlk};
 use std::fs::{self, File};
 use std::path::Path;
+use xsan_api::socket_alias;
 use xsan_gateway::gate::{Permission, requested};
 use xsan_types::VolumeId;
 
@@ -33,7 +33,8 @@ pub fn guest_of(pid: i32, nbd_socket: &Path) -> Option<Guest> {
     let pid_file =
         files.filter(|path| path.extension().is_some_and(|it| it == "pid")).find(|it| holder(it) == Some(pid))?;
     let status = fs::read_to_string(pid_file.with_extension("xml")).unwrap_or_default();
-    let is_own = |layer: &Layer| layer.node_dir().is_some_and(|dir| is_same_file(&dir.join("nbd.sock"), nbd_socket));
+    let is_own =
+        |layer: &Layer| layer.node_dir().is_some_and(|dir| socket_alias::is_same(&dir.join("nbd.sock"), nbd_socket));
     let disks = definition::layers(&status).unwrap_or_default().into_iter().filter(is_own).filter_map(disk).collect();
     Some(Guest { name: pid_file.file_stem()?.to_string_lossy().into_owned(), disks })
 }

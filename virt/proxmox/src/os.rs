@@ -16,10 +16,6 @@ pub struct Installation {
     pub storage: String,
 }
 
-pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
-    one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|other| one == other))
-}
-
 fn failed(path: &Path, error: &io::Error) -> ApiError {
     let advice = "check with `pvecm status` that Proxmox has quorum, and try again";
     ApiError::new(xsan_env::error::kind(error), format!("{}: {error}", path.display()), advice)

@@ -9,12 +9,12 @@ pub use config::{Config, Drive, StorageEntry, uuid};
 pub use restore::{NewGuest, Placement};
 
 use crate::monitor::Monitor;
-use crate::os::{CONTAINERS, GuestFiles, MACHINES, is_same_file};
+use crate::os::{CONTAINERS, GuestFiles, MACHINES};
 use agent::Agent;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use xsan_api::ApiError;
+use xsan_api::{ApiError, socket_alias};
 use xsan_env::Env;
 use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
 
@@ -110,7 +110,7 @@ impl Host {
     pub async fn storages(&self, node_dir: &Path) -> Result<Vec<StorageEntry>, ApiError> {
         let mut storages = config::storages(&self.read("storage.cfg".into()).await?.unwrap_or_default());
         let own = node_dir.join("admin.sock");
-        storages.retain(|storage| is_same_file(Path::new(&storage.socket), &own));
+        storages.retain(|storage| socket_alias::is_same(Path::new(&storage.socket), &own));
         Ok(storages)
     }
 
