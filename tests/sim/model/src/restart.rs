@@ -1,7 +1,7 @@
 //! The restart of a guest on another host (docs/design/restarts.md): no two copies run, a guest whose host has kept its lease is
 //! not restarted, and the guest runs in the end.
 //!
-//! There are three hosts, of which one at a time may be isolated or dead. Time appears only as the order of events: the lease of an
+//! There are three hosts, of which one at a time may be isolated or dead, and any may lack its daemon. Time appears only as the order of events: the lease of an
 //! isolated host expires, the host pauses its guest, and the others then find it silent. Disks are left to the model `ownership`.
 
 use crate::check::{Model, Steps};
@@ -18,6 +18,9 @@ rules! {
         ChecksAssignment = "checks-assignment", "a successor starts the guest only under an unbroken lease";
         IgnoresFormer = "ignores-former", "what a former host reports of the guest is ignored";
         NoticesBoot = "notices-boot", "a guest that has ended with a boot of its host is due";
+        DeputyRenews = "deputy-renews", "a deputy continues the lease of a daemon that is absent";
+        DeputyPauses = "deputy-pauses", "a deputy pauses the guests when that lease expires";
+        DeputyKeepsPaused = "deputy-keeps-paused", "only a daemon regains a lease";
     }
 }
 
@@ -51,6 +54,8 @@ struct Host {
     has_booted: bool,
     /// As a successor, it has found every former host silent or gone.
     may_start: bool,
+    /// Only its deputy runs.
+    lacks_daemon: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -78,6 +83,8 @@ pub struct State {
     /// A leader's proposal, which may arrive at any later time: the record that it has read, and the new one.
     proposal: Option<(Record, Record)>,
     faults: u8,
+    /// A host was isolated or has died.
+    has_failed: bool,
     has_been_silent: bool,
     broken: Option<&'static str>,
 }
@@ -92,7 +99,7 @@ pub struct Restart {
 impl Ruled for Restart {
     type Rule = RestartRule;
     const NAME: &'static str = "restart";
-    const WORDS: &'static str = "faults (isolations and deaths of hosts, and failed starts)";
+    const WORDS: &'static str = "faults (isolations and deaths of hosts, crashes of daemons, and failed starts)";
     const NEEDED: &'static [(RestartRule, &'static str)] = &[
         (R::OnlySilent, "faults=1"),
         (R::PausesFirst, "faults=1"),
@@ -102,6 +109,9 @@ impl Ruled for Restart {
         (R::ChecksAssignment, "faults=2"),
         (R::IgnoresFormer, "faults=1"),
         (R::NoticesBoot, "faults=1"),
+        (R::DeputyRenews, "faults=1"),
+        (R::DeputyPauses, "faults=2"),
+        (R::DeputyKeepsPaused, "faults=2"),
     ];
 
     fn build(words: &[&str], rules: Rules<RestartRule>) -> Result<Self, String> {
@@ -119,8 +129,8 @@ impl Restart {
             step(&|| "the leader's proposal arrives".to_owned(), &|state| {
                 if state.proposal.take().is_some() && state.record == read {
                     state.record = new;
-                    state.broken =
-                        (!state.has_been_silent && !read.is_due).then_some("a guest is restarted without need");
+                    state.broken = (!(state.has_failed && state.has_been_silent || read.is_due))
+                        .then_some("a guest is restarted without need");
                 }
             });
             return;
@@ -130,7 +140,8 @@ impl Restart {
         if record.runner().is_some_and(|at| state.hosts[at].contact < needed) {
             return;
         }
-        for successor in (0..HOSTS).filter(|at| state.hosts[*at].contact == Contact::Heard && !record.former[*at]) {
+        let responds = |host: Host| host.contact == Contact::Heard && !host.lacks_daemon;
+        for successor in (0..HOSTS).filter(|at| responds(state.hosts[*at]) && !record.former[*at]) {
             let mut new = Record { is_due: true, successor: Some(successor), attempts: record.attempts + 1, ..record };
             new.former[record.home] |= successor != record.home;
             if let Some(previous) = record.successor {
@@ -150,14 +161,21 @@ impl Restart {
         }
         if !host.has_expired {
             step(&|| format!("the lease of host {at} expires"), &|state| {
-                let process = if host.process == Process::None { Process::None } else { Process::Paused };
+                let pauses =
+                    host.process == Process::Running && (!host.lacks_daemon || self.rules.hold(R::DeputyPauses));
+                let process = if pauses { Process::Paused } else { host.process };
                 let may_start = host.may_start && !self.rules.hold(R::ChecksAssignment);
                 state.hosts[at] = Host { process, has_expired: true, may_start, ..host };
             });
         }
-        step(&|| format!("host {at} returns"), &|state| {
-            state.hosts[at] = Host { contact: Contact::Heard, ..host };
-        });
+        if !(host.lacks_daemon && host.has_expired) {
+            step(&|| format!("host {at} returns"), &|state| state.hosts[at].contact = Contact::Heard);
+        } else if !self.rules.hold(R::DeputyKeepsPaused) && host.process == Process::Paused {
+            step(&|| format!("the deputy of host {at} regains the lease"), &|state| {
+                state.hosts[at] =
+                    Host { process: Process::Running, contact: Contact::Heard, has_expired: false, ..host };
+            });
+        }
     }
 
     /// What a host does with the newest metadata.
@@ -207,20 +225,34 @@ impl Restart {
                     state.hosts[at] = Host { process: Process::Running, may_start: false, ..*host };
                 });
             }
+            if host.lacks_daemon {
+                step(&|| format!("the daemon of host {at} starts"), &|state| state.hosts[at].lacks_daemon = false);
+            }
             match host.contact {
+                Contact::Heard if host.lacks_daemon => {}
                 Contact::Heard => self.informed(state, at, step),
                 Contact::Lost | Contact::Silent => self.outage(state, at, step),
             }
         }
     }
 
-    fn faults(state: &State, step: Step<'_>) {
+    fn faults(self, state: &State, step: Step<'_>) {
         for (at, host) in state.hosts.iter().enumerate() {
             if state.hosts.iter().all(|it| it.contact == Contact::Heard) {
-                step(&|| format!("host {at} is isolated"), &|state| state.hosts[at].contact = Contact::Lost);
+                step(&|| format!("host {at} is isolated"), &|state| {
+                    (state.hosts[at].contact, state.has_failed) = (Contact::Lost, true)
+                });
                 step(&|| format!("host {at} dies"), &|state| {
                     state.hosts[at] =
                         Host { contact: Contact::Lost, has_expired: true, has_booted: true, ..Host::default() };
+                    state.has_failed = true;
+                });
+            }
+            if !host.lacks_daemon {
+                step(&|| format!("the daemon of host {at} crashes"), &|state| {
+                    let is_heard = self.rules.hold(R::DeputyRenews) && !host.has_expired;
+                    let contact = if is_heard { host.contact } else { host.contact.max(Contact::Lost) };
+                    state.hosts[at] = Host { contact, may_start: false, lacks_daemon: true, ..*host };
                 });
             }
             if host.may_start && host.contact == Contact::Heard && state.record.successor == Some(at) {
@@ -266,7 +298,7 @@ impl Model for Restart {
             steps.add(next, words);
         });
         if state.faults < self.faults {
-            Self::faults(state, &mut |words, change| {
+            self.faults(state, &mut |words, change| {
                 let mut next = State { faults: state.faults + 1, ..state.clone() };
                 change(&mut next);
                 steps.add_failure(next, words);
