@@ -42,6 +42,7 @@ mod file_systems;
 mod full;
 mod give_up;
 mod guest_backups;
+mod guest_restores;
 mod guests;
 mod health;
 mod homes;
