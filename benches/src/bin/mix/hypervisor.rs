@@ -6,19 +6,30 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use xsan_benches::process::Result;
 
-/// Daemons only read through it, so it also works while their writes are rejected.
+/// Except for restarts and drills, daemons only read through it, so it also works while their writes are rejected.
 const VIRSH: &str = r#"#!/bin/sh
 cd "${0%/*}/etc/libvirt/qemu" || exit
-case $1 in
-  list) for file in *.xml; do [ -e "$file" ] && echo "${file%.xml}"; done; exit 0 ;;
-  define) cat "$3" >.defined && exec mv .defined "$(sed -n 's/^<name>\([^<]*\)<.*/\1/p' .defined).xml"; exit ;;
+run=../../../run/libvirt/qemu
+case "$1 $2" in
+  'list --uuid') for file in *.xml; do [ -e "$run/${file%.xml}" ] && sed -n 's/.*<uuid>\([^<]*\)<.*/\1/p' "$file"; done; exit 0 ;;
+  list*) for file in *.xml; do [ -e "$file" ] && echo "${file%.xml}"; done; exit 0 ;;
+  define*) cat "$3" >.defined && exec mv .defined "$(sed -n 's/^<name>\([^<]*\)<.*/\1/p' .defined).xml"; exit ;;
+  nodeinfo*) exec echo 'Memory size: 67108864 KiB' ;;
+  net-list*) exec echo xsan-drill ;;
+  domcapabilities* | net-create*) exit 0 ;;
 esac
-xml=$(cat "$3.xml" 2>/dev/null) || { echo "error: failed to get domain '$3'" >&2; exit 1; }
+file=$(grep -sl "<uuid>$3<" ./*.xml)
+name=$(basename "${file:-$3}" .xml)
+xml=$(cat "$name.xml" 2>/dev/null) || { echo "error: failed to get domain '$3'" >&2; exit 1; }
 case $1 in
-  domstate) if [ -e "../../../run/libvirt/qemu/$3" ]; then echo 'running (booted)'; else echo 'shut off (shutdown)'; fi ;;
+  domstate) if [ -e "$run/$name" ]; then echo 'running (booted)'; else echo 'shut off (shutdown)'; fi ;;
   dumpxml) printf %s "$xml" ;;
   dominfo) echo 'Managed save: no' ;;
   domfsfreeze | domfsthaw) echo '1 filesystem(s)' ;;
+  start) touch "$run/$name" ;;
+  destroy) rm "$run/$name" ;;
+  undefine) rm "$name.xml" ;;
+  metadata | suspend) ;;
   *) echo "error: unknown command '$1'" >&2; exit 1 ;;
 esac
 "#;

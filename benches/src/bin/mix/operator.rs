@@ -37,6 +37,9 @@ const FAILURES: &[Action] = &[
     ("disk-fault", fail_disks),
 ];
 
+const ON_REQUEST: &[Action] =
+    &[("lose-host", |operator| operator.world.doomed().map_or(Ok(()), |host| fail(operator, host, libc::SIGSTOP, 0)))];
+
 struct Operator<'a> {
     world: &'a World,
     random: Random,
@@ -61,7 +64,7 @@ pub fn run(world: &World, random: Random) -> Result<()> {
             break;
         }
         world.act(NAME, || hold.step(world));
-        let (name, action) = operator.random.pick(actions);
+        let (name, action) = operator.random.pick(if world.doomed().is_some() { ON_REQUEST } else { actions });
         world.note(NAME, format_args!("step {name}"));
         world.act(NAME, || action(&mut operator).map(|()| world.count(name)));
     }
@@ -172,7 +175,8 @@ fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_ma
             world.report(NAME, &format!("n{host} did not stop cleanly: {status}"));
         }
     }
-    let waited = operator.wait(0, seconds_max);
+    let is_needed = || Ok((world.doomed() == Some(host)).then(String::new));
+    let waited = operator.wait(0, seconds_max).and_then(|()| world.wait_for("the restart of the guest", is_needed));
     if waited.is_ok() && operator.random.one_in(2) && host < world.hosts {
         world.act(NAME, || mapped.fence());
     }

@@ -49,6 +49,8 @@ struct State {
     pids: Vec<u32>,
     /// The host that is stopped or frozen.
     offline: Option<usize>,
+    /// The host that the operator is to fail next, for as long as it is named here.
+    doomed: Option<usize>,
     /// Clients begin no new step.
     is_held: bool,
     /// When the cluster recovered from the last failure; `None` during one.
@@ -79,6 +81,7 @@ impl World {
             cpu_seconds_before: 0.0,
             pids: cluster.pids(),
             offline: None,
+            doomed: None,
             is_held: false,
             calm_since: Some(Instant::now()),
             disconnects: BTreeMap::new(),
@@ -222,6 +225,14 @@ impl World {
         let recent =
             std::mem::take(&mut state.disconnects).into_iter().filter(|(_, at)| at.elapsed() < RECORDED_WITHIN);
         state.unrecorded.extend(recent.map(|(export, _)| export));
+    }
+
+    pub fn set_doomed(&self, host: Option<usize>) {
+        self.state().doomed = host;
+    }
+
+    pub fn doomed(&self) -> Option<usize> {
+        self.state().doomed
     }
 
     pub fn note_disconnect(&self, export: &str) {

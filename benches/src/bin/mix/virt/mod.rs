@@ -5,6 +5,7 @@ mod disks;
 mod model;
 mod oracle;
 mod recovery;
+mod restarts;
 mod schedule;
 
 use crate::command::Answer;
@@ -43,6 +44,8 @@ const STEPS: &[(&str, usize, Step)] = &[
     ("guest-rollback", 3, recovery::roll_back_to_snapshot),
     ("guest-rollback-backup", 3, recovery::roll_back_to_backup),
     ("guest-restore", 2, recovery::delete_and_restore),
+    ("guest-restart", 1, restarts::lose_host),
+    ("guest-drill", 2, restarts::drill),
     ("guest-run", 7, schedule::run),
     ("guest-run-unattended", 2, schedule::request),
     ("guest-damage-backup", 1, schedule::damage_backup),

@@ -43,7 +43,7 @@ pub fn roll_back_to_snapshot(keeper: &mut Keeper<'_>) -> Result<bool> {
 }
 
 /// The confirmed backup, while it is the newest. The next run does not prune that.
-fn newest_backup(keeper: &Keeper<'_>) -> Result<Option<(String, Domain)>> {
+pub fn newest_backup(keeper: &Keeper<'_>) -> Result<Option<(String, Domain)>> {
     let Some((id, stored)) = keeper.backup.clone() else { return Ok(None) };
     let listed = schedule::backups(keeper)?;
     let newest = items(&listed).iter().max_by_key(|it| it["made_at_millis"].as_u64());

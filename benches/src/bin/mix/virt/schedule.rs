@@ -10,8 +10,14 @@ use xsan_benches::cluster::items;
 use xsan_benches::process::{self, Result};
 
 /// Health may report these while the keeper works. [`close`] checks that they end.
-pub const EXPECTED_PROBLEMS: [&str; 4] =
-    ["PROTECTION_GAP", "BACKUP_FAILED", "BACKUP_GUEST_SKIPPED", "BACKUP_VERIFY_FAILED"];
+pub const EXPECTED_PROBLEMS: [&str; 6] = [
+    "PROTECTION_GAP",
+    "BACKUP_FAILED",
+    "BACKUP_GUEST_SKIPPED",
+    "BACKUP_VERIFY_FAILED",
+    "HA_BLOCKED",
+    "GUEST_RESTARTED",
+];
 
 fn directory(keeper: &Keeper<'_>) -> PathBuf {
     keeper.world.dir.join(&keeper.schedule)
