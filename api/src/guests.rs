@@ -88,6 +88,8 @@ pub struct GuestInfo {
     pub other_nodes: Vec<String>,
     /// Its state when that node last read it.
     pub state: GuestState,
+    /// That node does not respond, so `state` may be out of date.
+    pub is_unreachable: bool,
     /// Its disks and their backing volumes, as far as they are in this cluster.
     pub disks: Vec<GuestDiskInfo>,
     /// Its host stores UEFI variables for it.
@@ -111,6 +113,11 @@ pub struct GuestInfo {
 }
 
 impl GuestInfo {
+    /// Its state, as far as that is known.
+    pub fn state_in_text(&self) -> String {
+        if self.is_unreachable { format!("unknown (was {})", self.state) } else { self.state.to_string() }
+    }
+
     /// Whether one of its disks is this volume.
     pub fn has_volume(&self, name: &str) -> bool {
         self.disks.iter().any(|disk| disk.volume == name)

@@ -181,8 +181,8 @@ health_codes! {
     /// The host that served a volume is not responding, and no other node has taken the volume over yet.
     VOLUME_UNSERVED {
         severities: &[Warning],
-        action: "Let the guests reconnect. If a failed host had guests, power it off, run `xsan volume fence NAME` for \
-             their volumes, and restart them on another host.",
+        action: "Let the guests reconnect. If a failed host had guests that `xsan virt ha` does not restart, power it \
+             off, run `xsan volume fence NAME` for their volumes, and start them on another host.",
         page: "use/failover.md",
         label: Some("not served"),
         role: ConsequenceOf(OUTAGE),
@@ -376,10 +376,10 @@ health_codes! {
         action: "Check its applications, as after a power cut.",
         page: "use/restarts.md",
     }
-    /// Guests whose restarts are on could not be restarted if their host failed. As an info: the host has no deputy, so its
+    /// Guests whose restarts are on could not be restarted if their host failed. Or the host has no deputy, so its
     /// guests would be restarted without need if its daemon were absent for 20 s.
     HA_BLOCKED {
-        severities: &[Warning, Info],
+        severities: &[Warning],
         subject: Some(Node),
         action: "`xsan virt ha status` shows the cause for each guest. For the deputy, run `systemctl enable --now \
              xsan-guests`.",
@@ -648,7 +648,8 @@ health_codes! {
     /// Both sites are the primary of a replication group, or the primary has an outdated role. Nothing is replicated.
     REPLICATION_CONFLICT {
         severities: &[Error],
-        action: "Stop the guests of the site whose data is outdated, and run `xsan replication demote GROUP` there.",
+        action: "At the site whose data is outdated, run `xsan replication handover GROUP`. It shuts the guest down, and \
+             keeps that site's writes as snapshots.",
         page: "recover/site.md",
     }
     /// A replication group cannot proceed, or its newest recovery point lacks a volume, is suspect or is damaged.

@@ -117,7 +117,7 @@ impl RecoveryItem {
     pub fn state_in_text(&self) -> String {
         match (self.stage, self.boot_seconds) {
             (RecoveryStage::Planned, _) if self.guest.is_some() => {
-                if self.starts { "will start" } else { "stays off" }.to_owned()
+                if self.starts { "will start" } else { "will not start" }.to_owned()
             }
             (RecoveryStage::Booted, Some(seconds)) => format!("booted in {seconds} s"),
             (stage, _) => stage.to_string(),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// The order of a rule that names none.
 pub const DEFAULT_ORDER: u16 = 100;
 
-/// Turns restarts on or off. Exactly one of the first three fields is required.
+/// Turns restarts on or off, and gives the order of guests. Exactly one of the first three fields is required.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct RestartRule {
@@ -16,9 +16,9 @@ pub struct RestartRule {
     pub volume_label: Option<String>,
     /// Every guest, including future ones.
     pub all_guests: bool,
-    /// Whether they are restarted.
-    pub enabled: bool,
-    /// Guests with a lower order are started first. Default: 100.
+    /// Whether they are restarted. Null removes the rule.
+    pub enabled: Option<bool>,
+    /// Guests with a lower order are started first, also by a failover. Default: their present order, or 100.
     pub order: Option<u16>,
 }
 

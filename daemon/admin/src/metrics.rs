@@ -262,6 +262,15 @@ impl Samples {
         let is_protected = guest.protection == xsan_api::Protection::Protected;
         let help = "1 if a recent backup or replica has everything that the guest uses.";
         self.gauge("xsan_guest_protected", &own, help, u64::from(is_protected));
+        if let Some(restart) = &guest.restart {
+            let help = "Always 1; the state of a guest whose restarts are on, as `xsan virt ha status` shows it.";
+            self.gauge(
+                "xsan_guest_restart_info",
+                &[&own[..], &[("state", &restart.state.to_string())]].concat(),
+                help,
+                1,
+            );
+        }
         let remote = guest.plans.iter().filter(|plan| plan.kind != xsan_api::PointKind::Snapshot);
         let help = "Time of the guest's newest backup or replica, in seconds since 1970; 0 if there is none.";
         let newest = remote.filter_map(|plan| plan.point_millis).max().unwrap_or(0);

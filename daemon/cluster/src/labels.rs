@@ -15,6 +15,15 @@ pub fn is_label_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"._-/".contains(&byte)
 }
 
+/// Checks a selector such as `team=db,backup`.
+///
+/// # Errors
+/// No volume could have one of its labels.
+pub fn check_selector(selector: &str) -> Result<(), ClusterError> {
+    let terms = selector.split(',').map(|term| term.split_once('=').unwrap_or((term, "")));
+    check(&Labels { labels: terms.map(|(key, value)| (key.into(), value.into())).collect(), ..Labels::default() })
+}
+
 /// Checks the limits.
 ///
 /// # Errors

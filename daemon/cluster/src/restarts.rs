@@ -23,9 +23,18 @@ pub enum Selector {
     Guest(GuestId),
 }
 
-/// The order that each rule gives; `None` turns restarts off.
+/// What applies to a guest. Among the rules of its labels, the least one does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Rule {
+    /// It is restarted.
+    pub is_on: bool,
+    /// Its order in a restart, a failover and a drill.
+    pub order: u16,
+}
+
+/// The rules of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rules(pub BTreeMap<Selector, Option<u16>>);
+pub struct Rules(pub BTreeMap<Selector, Rule>);
 
 impl Record for Rules {
     const TABLE: Table = Table::Plans;
@@ -55,16 +64,23 @@ impl Rules {
         records.set(view, None, "restarts", (!self.0.is_empty()).then_some(self));
     }
 
-    /// The order of a guest, unless its restarts are off.
-    pub fn order(&self, view: &MetaState, id: GuestId, guest: &GuestRecord) -> Option<u16> {
-        if guest.restart.is_drill {
-            return None;
-        }
+    /// Whether any of them turns restarts on.
+    pub fn are_used(&self) -> bool {
+        self.0.values().any(|rule| rule.is_on)
+    }
+
+    /// The most specific one that selects a guest.
+    pub fn of_guest(&self, view: &MetaState, id: GuestId, guest: &GuestRecord) -> Option<Rule> {
         let of_labels = || {
             let labels = self.0.iter().take_while(|(it, _)| !matches!(it, Selector::Guest(_)));
-            labels.filter(|(it, _)| **it != Selector::All && it.has(view, id, guest)).map(|(_, order)| order).min()
+            labels.filter(|(it, _)| **it != Selector::All && it.has(view, id, guest)).map(|(_, rule)| rule).min()
         };
-        *self.0.get(&Selector::Guest(id)).or_else(of_labels).or_else(|| self.0.get(&Selector::All))?
+        self.0.get(&Selector::Guest(id)).or_else(of_labels).or_else(|| self.0.get(&Selector::All)).copied()
+    }
+
+    /// The order of a guest, unless its restarts are off.
+    pub fn order(&self, view: &MetaState, id: GuestId, guest: &GuestRecord) -> Option<u16> {
+        self.of_guest(view, id, guest).filter(|rule| rule.is_on && !guest.restart.is_drill).map(|rule| rule.order)
     }
 }
 
@@ -156,8 +172,8 @@ mod tests {
             postcard::to_vec(&restart).unwrap(),
             b"\x01\x01\x01e\x01\x07\x08\x01\x00\x01\x02\x01\x03\x09\x01\x02\x01p\x01"
         );
-        let rules =
-            [(Selector::All, Some(1)), (Selector::Label("l".into()), None), (Selector::Guest(GuestId(5)), Some(2))];
-        assert_eq!(postcard::to_vec(&Rules(rules.into())).unwrap(), b"\x03\x00\x01\x01\x01\x01l\x00\x02\x05\x01\x02");
+        let rules = [(Selector::All, 1), (Selector::Label("l".into()), 2), (Selector::Guest(GuestId(5)), 3)];
+        let rules = Rules(rules.map(|(selector, order)| (selector, Rule { is_on: order != 2, order })).into());
+        assert_eq!(postcard::to_vec(&rules).unwrap(), b"\x03\x00\x01\x01\x01\x01l\x00\x02\x02\x05\x01\x03");
     }
 }

@@ -25,7 +25,9 @@ fn selection_of(change: &ChangeReplication) -> Result<Option<Selection>> {
     match (&change.volumes, &change.label, &change.guest) {
         (None, None, None) => Ok(None),
         (Some(_), None, None) => Ok(Some(Selection::Volumes)),
-        (None, Some(label), None) => Ok(Some(Selection::Label(label.clone()))),
+        (None, Some(label), None) => {
+            xsan_cluster::labels::check_selector(label).map(|()| Some(Selection::Label(label.clone())))
+        }
         (None, None, Some(guest)) => Ok(Some(Selection::Guest(guest.clone()))),
         _ => invalid("a group has either volumes, a label or a guest", ""),
     }
@@ -155,7 +157,7 @@ pub async fn finish_deletion(site: &Site, name: &str) -> Result<()> {
 /// Asks the peer of a group for its role now.
 pub async fn refresh(site: &Site, name: &str) -> Result<Result<()>> {
     let peer = Group::find(&site.member().view(), name)?.peer;
-    Ok(watch::poll(site, &peer).await.map(drop))
+    Ok(watch::contact(site, &peer).await)
 }
 
 /// The volumes of a primary, with the admission counters at which they had no clients.

@@ -33,7 +33,7 @@ async fn veto(site: Site, volumes: Vec<VolumeId>) -> Option<String> {
     let name = volumes.iter().find_map(|volume| view.replicated(*volume))?.group;
     let peer = Group::get(&view, &name).ok()??.peer;
     member.env.timeout(ASKS_FOR, watch::poll(&site, &peer)).await;
-    let has_taken_over = crate::takeover::is_superseded(&member.view(), &name);
+    let has_taken_over = crate::takeover::rival_is_later(&member.view(), &name) == Some(true);
     has_taken_over.then(|| format!("site {peer} has taken group {name} over; run `xsan replication handover` here"))
 }
 

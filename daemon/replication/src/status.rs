@@ -287,7 +287,8 @@ pub(crate) fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault
         return conflict(
             format!("both this site and {peer} are the primary of group {name}; the later promotion was at {later}"),
             format!(
-                "stop the guests at the site that should follow, and run `{demote}` there; its own writes are kept as snapshots. At the site of the earlier promotion, `xsan replication handover` does that for all such groups{}",
+                "run `{}` at the site that should follow; it shuts the guest down, and keeps that site's writes as snapshots. At the site of the earlier promotion, omit the name to do that for all such groups{}",
+                command!("replication handover {}", name),
                 if_lost.unwrap_or_default()
             ),
         );

@@ -66,7 +66,7 @@ impl Takeover {
     }
 
     fn order(&self, view: &MetaState, rules: &Rules, group: &Group, guest: Option<&(GuestId, GuestRecord)>) -> u16 {
-        let own = guest.and_then(|(id, guest)| rules.order(view, *id, guest));
+        let own = guest.and_then(|(id, guest)| rules.of_guest(view, *id, guest)).map(|rule| rule.order);
         let received = self.received.get(&group.id).map(|it| it.startup.order);
         if group.role.is_replica() { received.or(own) } else { own.or(received) }.unwrap_or(DEFAULT_ORDER)
     }
@@ -129,10 +129,17 @@ pub fn startup(view: &MetaState, name: &str, data_millis: u64) -> Result<(u16, b
     Ok((takeover.order(view, &Rules::of(view), &group, group.guest(view).as_ref()), starts))
 }
 
-/// Whether the peer was promoted after this site, as far as it knows.
-pub fn is_superseded(view: &MetaState, name: &str) -> bool {
-    let is_later = |group: Group| group.seen.is_some_and(|seen| seen.role == Role::Primary && seen.epoch > group.epoch);
-    Group::get(view, name).ok().flatten().is_some_and(is_later)
+/// If the peer was last seen as a primary of a group: whether it was promoted after this site.
+pub fn rival_is_later(view: &MetaState, name: &str) -> Option<bool> {
+    let group = Group::get(view, name).ok()??;
+    group.seen.filter(|seen| seen.role == Role::Primary).map(|seen| seen.epoch > group.epoch)
+}
+
+/// What keeps the peer from taking a demoted group.
+pub fn obstacle(view: &MetaState, name: &str) -> Option<String> {
+    let group = Group::get(view, name).ok()??;
+    let own = group.fault.or_else(|| Peer::get(view, &group.peer).ok()?.filter(|peer| !peer.is_reached)?.fault);
+    own.map(|fault| fault.message).or_else(|| Some(format!("at site {}: {}", group.peer, group.seen?.fault?)))
 }
 
 /// The names of all groups.

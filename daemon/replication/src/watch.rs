@@ -25,18 +25,8 @@ pub(crate) async fn run(site: Site, name: String) {
     loop {
         // The next pass tries again.
         drop(crate::all_guests::follow(member, &name).await);
-        let polled = poll(&site, &name).await;
-        let (is_reached, view) = (polled.is_ok(), member.view());
-        let before = Peer::get(&view, &name).ok().flatten();
-        let previous = before.as_ref().and_then(|peer| peer.fault.as_ref());
-        let fault = polled.unwrap_or_else(Some).map(|error| Fault::from(error).after(previous));
-        if before.is_some_and(|it| (it.is_reached, &it.fault) != (is_reached, &fault)) {
-            let recorded = member.transact(|view, records| {
-                Peer { is_reached, fault: fault.clone(), ..Peer::find(view, &name)? }.put(view, records, &name);
-                Ok(())
-            });
-            let _ = recorded.await;
-        }
+        drop(contact(&site, &name).await);
+        let view = member.view();
         let now_millis = member.time().confirmed_millis;
         let own: Vec<_> = Group::all(&view).filter(|(_, group)| group.peer == name).collect();
         for (name, group) in own {
@@ -53,6 +43,24 @@ pub(crate) async fn run(site: Site, name: String) {
         drop(view);
         member.env.sleep(POLL_EVERY).await;
     }
+}
+
+/// [Polls](poll) a peer, and records whether it has responded.
+pub(crate) async fn contact(site: &Site, name: &str) -> Result<()> {
+    let (member, polled) = (site.member(), poll(site, name).await.map_err(ApiError::from));
+    let (is_reached, before) = (polled.is_ok(), Peer::get(&member.view(), name).ok().flatten());
+    let (outcome, error) =
+        polled.map_or_else(|error| (Err(error.clone().into()), Some(error.into())), |it| (Ok(()), it));
+    let fault = error.map(|error| Fault::from(error).after(before.as_ref().and_then(|peer| peer.fault.as_ref())));
+    if before.is_some_and(|it| (it.is_reached, &it.fault) != (is_reached, &fault)) {
+        let recorded = member.transact(|view, records| {
+            Peer { is_reached, fault: fault.clone(), ..Peer::find(view, name)? }.put(view, records, name);
+            Ok(())
+        });
+        // The next contact tries again.
+        drop(recorded.await);
+    }
+    outcome
 }
 
 /// Asks a peer for its groups, and applies what it says. Returns why a new group has no replica, if so.

@@ -251,6 +251,7 @@ impl Scheduler {
             2.. => return invalid("a schedule has either volumes and a guest, a label, or all guests"),
             count => count == 0,
         };
+        request.volume_label.as_deref().map_or(Ok(()), xsan_cluster::labels::check_selector)?;
         new.label = request
             .volume_label
             .clone()

@@ -19,7 +19,8 @@ case "$1 $2" in
   define*) exec flock . ./basic-virsh "$@" ;;
   list*) exec ./basic-virsh "$@" ;;
 esac
-name=$(grep -sl "<uuid>$3<" ./*.xml) && name=$(basename "$name" .xml) || name=$3
+file=$(grep -sl "<uuid>$3<" ./*.xml)
+name=$(basename "${file:-$3}" .xml)
 [ -e "$name.xml" ] || exec ./basic-virsh "$@"
 case $1 in
   start) [ -e "$name.fails" ] && { echo 'error: it is broken' >&2; exit 1; }; touch "$name.runs"; cp "$name.xml" "$name.started" ;;
@@ -82,7 +83,7 @@ fn paired(east: &Site, west: &Site) {
     [("web", "", true), ("db", AGENT, true), ("old", "", false)]
         .iter()
         .for_each(|(guest, devices, runs)| define(east, guest, devices, *runs));
-    east.ok("virt ha enable db --order 10");
+    east.ok("virt ha disable db --order 10");
     let invitation = east.ok("replication invite west")["invitation"].as_str().expect("a text").to_owned();
     west.ok(&format!("replication accept east {invitation} --network prod=dr"));
     east.ok("replication peer set west --network dr=prod");
@@ -141,15 +142,22 @@ fn one_command_takes_over_a_lost_site_and_two_return_its_guests() {
     assert_eq!(west.ok("virt ha enable old")[0]["restart"]["attempts"], json!([]));
 
     east.cluster.start();
-    assert!(west.run("replication failover dr-db --force --yes --before 1s").stderr.contains("promoted already"));
+    // This site has not polled the other one yet.
     eventually("the refusal at the site that has taken over", || {
-        let refusal = west.run("replication handover --yes").stderr;
-        refusal.contains("run this command at east").ok_or(refusal)
+        let refusal = west.run("replication handover --yes");
+        assert_ne!(refusal.code, 0, "it has returned to outdated data");
+        refusal.stderr.contains("run this command at east").ok_or(refusal.stderr)
     });
+    assert!(west.run("replication failover dr-db --force --yes --before 1s").stderr.contains("promoted already"));
     assert_eq!(east.run("replication handover --yes").code, 0);
     until(&west, "virt list", |guests| all(guests, |it| it["protection"] == "protected"));
-    assert_eq!(west.run("replication handover --yes").code, 0);
+    let handover = west.run("replication handover --yes");
+    assert!(handover.code == 0 && !handover.stderr.contains("cannot run"), "{handover:?}");
     until(&east, "replication report", |it| it["kind"] == "failover" && it["job"]["state"] == "succeeded");
+    until(&east, "virt list", |guests| {
+        assert!(![&east, &west].iter().any(|site| site.health().contains("REPLICATION_FAILED")));
+        all(guests, |it| it["protection"] == "protected")
+    });
     assert_eq!([calls(&west), calls(&east)], ["shutdown web, shutdown db, ", "start db, start web, "]);
     assert!(east.read(&tpm("web")) == "second" && east.read("web.xml").contains("<source network='prod'/>"));
 }
@@ -203,11 +211,13 @@ fn a_failover_can_go_back_before_an_attack() {
     let known = points().len();
     east.write(&tpm("web"), "attacked");
     until(&west, "replication show dr-web", |it| it["points"].as_array().is_some_and(|all| all.len() > known));
-    assert_eq!(
-        stages(&west, &format!("replication failover dr-web --force --yes --before {time}")).0,
-        json!({ "web": "started" })
-    );
-    assert_eq!(west.read(&tpm("web")), "first");
+    define(&east, "evil", "", true);
+    until(&east, "virt show evil", |it| it["protection"] == "protected");
+    let (taken, _) = stages(&west, &format!("replication failover dr-web dr-evil --force --yes --before {time}"));
+    assert_eq!((taken, west.read(&tpm("web")).as_str()), (json!({ "web": "started", "evil": "failed" }), "first"));
+    let (rest, _) = stages(&west, "replication failover --force --yes");
+    assert_eq!(rest, json!({ "db": "started", "old": "done", "evil": "failed" }), "it is newer than that time");
+    assert_eq!(stages(&west, "replication failover dr-evil --force --yes"), (json!({ "evil": "started" }), 0));
 }
 
 fn now_millis() -> u64 {
@@ -236,6 +246,7 @@ fn a_drill_says_which_isolated_copies_boot_and_leaves_nothing() {
     assert_eq!(stages(&east, "drill run --backups nightly db"), (json!({ "db": "booted" }), 0));
     assert_clean(&east);
 
+    assert!(west.run("drill schedule --every 1m --network nope").stderr.contains("no active network nope"));
     west.write("db-drill.hangs", "");
     west.ok("drill schedule --every 1m --wait 2s");
     until(&west, "drill show", |it| it["job"]["state"] == "failed");
@@ -267,6 +278,13 @@ fn turning_restarts_on_says_which_guests_cannot_move() {
 
     assert!(site.ok("virt ha disable --label purpose=test")[0]["restart"].is_null());
     assert_eq!(site.ok("virt ha enable old --order 5")[0]["restart"]["order"], 5);
+    site.ok("virt ha disable old");
+    assert_eq!(site.ok("virt ha enable old")[0]["restart"]["order"], 5, "the order stays");
+    assert!(site.ok("virt ha reset old")[0]["restart"].is_null());
+    assert_eq!(site.ok("virt ha reset --label purpose=test")[0]["restart"]["order"], 100);
+    for command in ["virt ha enable", "snapshot schedule --every 1h --keep 1"] {
+        assert!(site.run(&format!("{command} --label a,,b")).stderr.contains("letters, digits"), "{command}");
+    }
     site.ok("virt ha disable --all-guests");
     assert!(site.run("virt ha status").code == 0 && !site.health().contains("HA_BLOCKED"));
 }

@@ -183,6 +183,7 @@ fn metrics_of_guests() -> BTreeMap<String, Metric> {
     let site = crate::all_guests::Site::with_libvirt_in(&["--nodes", "1"]);
     site.define("web", &["sys"], "", "");
     site.ok("backup schedule set all --all-guests --to nas --every 1d");
+    site.ok("virt ha enable web");
     eventually("a recovery point", || {
         let mut metrics = scrape(&site.cluster.dir());
         metrics.retain(|name, _| name.starts_with("xsan_guest_"));

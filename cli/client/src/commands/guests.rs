@@ -98,7 +98,7 @@ struct Shown {
 const COLUMNS: &[Column<Listed>] = &[
     text("guest", |it| it.guest.name.clone()),
     text("node", |it| or_dash(it.guest.node.as_deref())),
-    text("state", |it| it.guest.state.to_string()),
+    text("state", |it| it.guest.state_in_text()),
     number("disks", |it| it.guest.disks.len().to_string()),
     number("size", |it| format_bytes(it.guest.size)),
     number("data", |it| or_dash(it.guest.live_bytes.map(format_bytes))),
@@ -153,7 +153,7 @@ pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure>
 
 fn show(Shown { guest, points }: &Shown) {
     line!("guest       {} ({}, ID {})", guest.name, guest.hypervisor, guest.id);
-    line!("state       {}{}", guest.state, guest.node.as_ref().map_or_default(|node| format!(" on {node}")));
+    line!("state       {}{}", guest.state_in_text(), guest.node.as_ref().map_or_default(|node| format!(" on {node}")));
     if !guest.other_nodes.is_empty() {
         line!("also on     {}", guest.other_nodes.join(", "));
     }

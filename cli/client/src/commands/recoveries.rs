@@ -143,10 +143,14 @@ const DRILLS: &[Column<RecoveryInfo>] = &[
     text("began", |it| it.job.as_ref().map_or_default(|job| time_of(job.created_millis))),
     text("of", |it| it.job.as_ref().map_or_default(|job| job.subject.clone())),
     text("state", |it| it.job.as_ref().map_or_default(|job| job.state.in_text().to_owned())),
-    number("booted", |it| {
-        format!("{} of {}", it.items.iter().filter(|it| it.stage == RecoveryStage::Booted).count(), it.items.len())
-    }),
+    number("booted", |it| count(it, RecoveryStage::Booted)),
+    number("without agent", |it| count(it, RecoveryStage::Started)),
+    number("failed", |it| count(it, RecoveryStage::Failed)),
 ];
+
+fn count(drill: &RecoveryInfo, stage: RecoveryStage) -> String {
+    drill.items.iter().filter(|item| item.stage == stage).count().to_string()
+}
 
 const SCHEDULES: &[Column<DrillSchedule>] = &[
     text("schedule", DrillSchedule::subject),
@@ -238,7 +242,12 @@ async fn carry_out(client: &Client, request: StartRecovery, is_confirmed: bool, 
         return Ok(());
     }
     confirm(is_confirmed, &format!("Begin the {kind}?"))?;
-    follow(client, client.start_recovery(&request).await?, output).await
+    let started = client.start_recovery(&request).await?;
+    if let Some(job) = &started.job {
+        let cancel = command!("job cancel {}", job.id);
+        output::remark(&format!("The {kind} continues if you interrupt this command; `{cancel}` cancels it."));
+    }
+    follow(client, started, output).await
 }
 
 async fn newest(client: &Client, is_drill: bool, output: Output) -> Result<(), Failure> {

@@ -16,21 +16,26 @@ pub enum HaCommand {
     #[command(after_help = "Examples:
   xsan virt ha enable --all-guests
   xsan virt ha enable --label tier=db --order 10     # before the others")]
-    Enable {
-        #[command(flatten)]
-        selection: Selection,
-        /// Guests with a lower number are started first. Default: 100.
-        #[arg(long, value_name = "NUMBER")]
-        order: Option<u16>,
-    },
+    Enable(Rule),
     /// Do not restart guests.
     ///
     /// The rule for a guest overrides those for labels, which override that for all guests.
-    Disable(Selection),
+    Disable(Rule),
+    /// Remove a rule, so that the more general ones apply.
+    Reset(Selection),
     /// Show the rules, and whether each guest could be restarted.
     ///
     /// Exits with 3 if a guest is blocked, waiting or failed.
     Status,
+}
+
+#[derive(Debug, Args)]
+pub struct Rule {
+    #[command(flatten)]
+    selection: Selection,
+    /// Guests with a lower number are started first, also by a failover. Default: their present order, or 100.
+    #[arg(long, value_name = "NUMBER")]
+    order: Option<u16>,
 }
 
 #[derive(Debug, Args)]
@@ -53,7 +58,7 @@ fn of(guest: &GuestInfo, field: impl FnOnce(&RestartInfo) -> Option<String>) -> 
 const COLUMNS: &[Column<GuestInfo>] = &[
     text("guest", |it| it.name.clone()),
     text("node", |it| or_dash(it.node.as_deref())),
-    text("state", |it| it.state.to_string()),
+    text("state", GuestInfo::state_in_text),
     number("order", |it| of(it, |it| Some(it.order.to_string()))),
     text("restart", |it| it.restart.as_ref().map_or_else(|| "disabled".to_owned(), |it| it.state.to_string())),
     text("on", |it| of(it, |it| it.successor.clone())),
@@ -62,19 +67,21 @@ const COLUMNS: &[Column<GuestInfo>] = &[
 
 const RULE_COLUMNS: &[Column<RestartRule>] = &[
     text("rule", RestartRule::selection),
-    text("restarts", |it| if it.enabled { "enabled" } else { "disabled" }.to_owned()),
+    text("restarts", |it| if it.enabled == Some(true) { "enabled" } else { "disabled" }.to_owned()),
     number("order", |it| or_dash(it.order.map(|order| order.to_string()))),
 ];
 
 pub(super) async fn run(client: &Client, command: HaCommand, output: Output) -> Result<(), Failure> {
     let (Selection { guest, label, all_guests }, enabled, order) = match command {
-        HaCommand::Enable { selection, order } => (selection, true, order),
-        HaCommand::Disable(selection) => (selection, false, None),
+        HaCommand::Enable(Rule { selection, order }) => (selection, Some(true), order),
+        HaCommand::Disable(Rule { selection, order }) => (selection, Some(false), order),
+        HaCommand::Reset(selection) => (selection, None, None),
         HaCommand::Status => return status(client, output).await,
     };
     let guests =
         client.set_restart_rule(&RestartRule { guest, volume_label: label, all_guests, enabled, order }).await?;
-    output::list(output, &guests, "the rule is set, and selects no guest yet", COLUMNS);
+    let if_none = if enabled.is_some() { "the rule is set, and selects no guest yet" } else { "the rule is removed" };
+    output::list(output, &guests, if_none, COLUMNS);
     Ok(())
 }
 

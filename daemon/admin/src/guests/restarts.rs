@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{DEFAULT_ORDER, DeputyLease, Done, GUESTS_SINCE, GuardOrders, GuestInfo, RestartRule, RestartState, op};
 use xsan_cluster::guests::GuestRecord;
-use xsan_cluster::restarts::{Rules, Selector};
+use xsan_cluster::labels::check_selector;
+use xsan_cluster::restarts::{Rule, Rules, Selector};
 use xsan_control::guests::restarts::canceled;
 use xsan_env::Moment;
 
@@ -28,8 +29,8 @@ pub(super) fn routes() -> Routes {
 
 async fn list(admin: Admin) -> Answer<Vec<RestartRule>> {
     let view = admin.current_view().await;
-    let shown = |(selector, order): (Selector, Option<u16>)| {
-        let rule = RestartRule { enabled: order.is_some(), order, ..RestartRule::default() };
+    let shown = |(selector, Rule { is_on, order }): (Selector, Rule)| {
+        let rule = RestartRule { enabled: Some(is_on), order: Some(order), ..RestartRule::default() };
         Some(match selector {
             Selector::All => RestartRule { all_guests: true, ..rule },
             Selector::Label(label) => RestartRule { volume_label: Some(label), ..rule },
@@ -42,23 +43,22 @@ async fn list(admin: Admin) -> Answer<Vec<RestartRule>> {
 fn change(view: &MetaState, records: &mut Transaction, selector: &Selector, request: &RestartRule) {
     let mut rules = Rules::of(view);
     rules.0.retain(|it, _| if let Selector::Guest(id) = it { GuestRecord::of(view, *id).is_some() } else { true });
-    let order = request.order.or(rules.0.remove(selector).flatten());
     let selected = Vec::from_iter(GuestRecord::all(view).filter(|(id, guest)| selector.has(view, *id, guest)));
-    let inherited = match selector {
-        Selector::All => None,
-        Selector::Label(_) => rules.0.iter().filter(|it| !matches!(it.0, Selector::Guest(_))).find_map(|it| *it.1),
-        Selector::Guest(_) => selected.iter().find_map(|(id, guest)| rules.order(view, *id, guest)),
+    let present = match (selector, &selected[..]) {
+        (Selector::Guest(_), [(id, guest)]) => rules.of_guest(view, *id, guest),
+        _ => rules.0.get(selector).copied(),
     };
-    // Turning them off needs a rule only if another one would turn them on.
-    if request.enabled || inherited.is_some() {
-        let of_guest = inherited.filter(|_| matches!(selector, Selector::Guest(_)));
-        rules.0.insert(selector.clone(), request.enabled.then_some(order.or(of_guest).unwrap_or(DEFAULT_ORDER)));
-    }
+    let order = request.order.or(present.map(|rule| rule.order)).unwrap_or(DEFAULT_ORDER);
+    rules.0.remove(selector);
+    rules.0.extend(request.enabled.map(|is_on| (selector.clone(), Rule { is_on, order })));
     rules.set(view, records);
     for (id, mut guest) in selected {
-        if request.enabled && guest.restart.due.is_some() {
+        if request.enabled == Some(true) && guest.restart.due.is_some() {
             guest.restart.attempts.retain(|attempt| attempt.outcome.is_none());
-        } else if guest.restart.due.is_some() && rules.order(view, id, &guest).is_none() {
+        } else if request.enabled == Some(false)
+            && guest.restart.due.is_some()
+            && rules.order(view, id, &guest).is_none()
+        {
             guest = canceled(guest);
         }
         GuestRecord::set(view, records, id, Some(&guest));
@@ -68,14 +68,15 @@ fn change(view: &MetaState, records: &mut Transaction, selector: &Selector, requ
 async fn set(admin: Admin, Json(request): Json<RestartRule>) -> Answer<Vec<GuestInfo>> {
     let (cluster, scheduler) = (&*admin.cluster, scheduler(&admin)?);
     admin.serving()?.member().permit(GUESTS_SINCE).await?;
+    let is_on = request.enabled == Some(true);
     let selector = match (&request.guest, &request.volume_label, request.all_guests) {
-        (Some(name), None, false) if request.enabled => Selector::Guest(scheduler.guest_with_volumes(name).await?.0),
-        (Some(name), None, false) => Selector::Guest(GuestRecord::find(&*admin.current_view().await, name)?.0),
-        (None, Some(label), false) if (1..=255).contains(&label.len()) => Selector::Label(label.clone()),
+        (Some(name), None, false) if is_on => Selector::Guest(scheduler.guest_with_volumes(name).await?.0),
+        (Some(name), None, false) => Selector::Guest(scheduler.guest_named(name).await?.0),
+        (None, Some(label), false) => check_selector(label).map(|()| Selector::Label(label.clone()))?,
         (None, None, true) => Selector::All,
         _ => return invalid("specify exactly one of a guest, a label, and all guests"),
     };
-    if request.enabled && request.guest.is_none() {
+    if is_on && request.guest.is_none() {
         scheduler.refresh_guests().await?;
     }
     transact(cluster, |view, records| {

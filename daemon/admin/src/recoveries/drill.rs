@@ -56,7 +56,8 @@ fn of_backups(view: &MetaState, name: &str, wanted: &[String]) -> Result<Vec<Pla
     let plan = |(id, point): (GuestId, Point)| {
         let guest = GuestRecord::of(view, id)
             .filter(|it| if wanted.is_empty() { it.is_defined() && !it.is_proxmox } else { wanted.contains(&id) })?;
-        let (order, data_millis) = (rules.order(view, id, &guest).unwrap_or(DEFAULT_ORDER), Some(point.created_millis));
+        let (order, data_millis) =
+            (rules.of_guest(view, id, &guest).map_or(DEFAULT_ORDER, |it| it.order), Some(point.created_millis));
         let shown = RecoveryItem {
             source: point.backup?,
             guest: Some(guest.name),

@@ -3,14 +3,15 @@
 use super::run::{PATIENCE_SECONDS, Pass, obstacle};
 use super::{Item, Planned, groups};
 use crate::handler::Admin;
+use crate::jobs::{self, Work};
 use crate::replication::{change_group, site};
 use futures::future::OptionFuture;
-use raft_meta::Batch;
+use raft_meta::{Batch, MetaState};
 use std::collections::BTreeMap;
 use xsan_api::text::time_of;
 use xsan_api::{
-    ApiError, ChangeReplication, PromoteReplication, RecoveryItem, RecoveryStage, ReplicationInfo, ReplicationRole,
-    StartRecovery, command,
+    ApiError, ChangeReplication, PromoteReplication, RecoveryItem, RecoveryKind, RecoveryStage, ReplicationInfo,
+    ReplicationRole, StartRecovery, command,
 };
 use xsan_cluster::ClusterError;
 use xsan_cluster::restarts::Due;
@@ -70,6 +71,23 @@ fn promotion(request: &StartRecovery, item: &RecoveryItem) -> PromoteReplication
     PromoteReplication { force: request.force, point: item.point.clone().filter(|_| request.before_millis.is_some()) }
 }
 
+/// The groups that their last failover could not take from before a time, with that time. An attacker may have made them.
+fn left_out(view: &MetaState) -> BTreeMap<String, u64> {
+    let mut left_out = BTreeMap::new();
+    for (id, job) in jobs::ended(view) {
+        let Work::Recover(StartRecovery { kind: RecoveryKind::Failover, before_millis, .. }) = job.work else {
+            continue;
+        };
+        for Item { shown, .. } in Item::all(view, id) {
+            match (shown.stage, before_millis) {
+                (RecoveryStage::Failed, before) => left_out.extend(before.map(|before| (shown.source, before))),
+                _ => drop(left_out.remove(&shown.source)),
+            }
+        }
+    }
+    left_out
+}
+
 pub(super) async fn plan(
     admin: &Admin,
     request: &StartRecovery,
@@ -85,6 +103,8 @@ pub(super) async fn plan(
             damage::note(site.serving.member(), &admin.cluster.facts().await).await?;
         }
     }
+    let takes_newest = request.force && request.names.is_empty() && request.before_millis.is_none();
+    let left_out = if takes_newest { left_out(&admin.cluster.view()) } else { BTreeMap::new() };
     for group in groups(admin, request, is_fit)? {
         let (mut item, peer) = (of_point(admin, &group, request.before_millis), &group.peer);
         if request.force && group.role == ReplicationRole::Replica {
@@ -104,6 +124,11 @@ pub(super) async fn plan(
             )));
         } else if group.role == ReplicationRole::Primary && !group.awaits_guest {
             item = item.at(RecoveryStage::Done).noting("it is promoted already".to_owned());
+        } else if let Some(before) = left_out.get(&group.name).filter(|_| group.role != ReplicationRole::Primary) {
+            let (before, named) = (time_of(*before), command!("replication failover {} --force", group.name));
+            item = item.failed(obstacle(format!(
+                "an earlier failover has taken only data from before {before}; `{named}` takes this group's newer data"
+            )));
         } else if group.role != ReplicationRole::Primary && item.shown.stage != RecoveryStage::Failed {
             let contact = contacts.get(peer).and_then(Option::as_ref);
             let promotion = promotion(request, &item.shown);

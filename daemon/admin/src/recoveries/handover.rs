@@ -49,8 +49,9 @@ pub(super) async fn plan(
         }
     }
     let (view, mut groups) = (admin.cluster.view(), groups(admin, request, is_fit)?);
-    let is_lost =
-        |it: &ReplicationInfo| it.role == ReplicationRole::Primary && takeover::is_superseded(&view, &it.name);
+    let is_lost = |it: &ReplicationInfo| {
+        it.role == ReplicationRole::Primary && takeover::rival_is_later(&view, &it.name) == Some(true)
+    };
     // A site that returns keeps the groups that the other one has not taken.
     if request.names.is_empty() && groups.iter().any(is_lost) {
         groups.retain(is_lost);
@@ -59,8 +60,8 @@ pub(super) async fn plan(
     let plan = |group: ReplicationInfo| {
         let (peer, guest) = (&group.peer, takeover::guest(&view, &group.name));
         let (order, _) = takeover::startup(&view, &group.name, 0).unwrap_or_default();
-        let (has_taken_over, runs) =
-            (group.peer_role == Some(ReplicationRole::Primary), guest.as_ref().is_some_and(|it| it.1.is_active()));
+        let rival_is_later = takeover::rival_is_later(&view, &group.name);
+        let (has_taken_over, runs) = (rival_is_later.is_some(), guest.as_ref().is_some_and(|it| it.1.is_active()));
         let node = guest.as_ref().filter(|(_, it)| it.is_defined()).map(|(_, it)| node_name(&view, it.node));
         let shown = RecoveryItem {
             source: group.name.clone(),
@@ -71,7 +72,7 @@ pub(super) async fn plan(
             ..Default::default()
         };
         let item = Item { shown, guest: guest.as_ref().map(|(id, _)| *id), since_millis: 0 };
-        let has_won = has_taken_over && !takeover::is_superseded(&view, &group.name);
+        let has_won = rival_is_later == Some(false);
         if has_won {
             warnings.push(format!("THIS site has taken over from {peer}. A handover here returns to the data of {peer}, and keeps the writes of this site only as snapshots."));
         } else if has_taken_over {
@@ -171,7 +172,7 @@ pub(super) async fn advance(pass: &Pass<'_>, item: Item) -> Result<Item, Cluster
             match group.role {
                 ReplicationRole::Replica => Ok(item.at(RecoveryStage::Done)),
                 ReplicationRole::Primary => Err(obstacle("it was promoted again at this site")),
-                ReplicationRole::Demoted if is_taken => Ok(item.waiting(group.error)),
+                ReplicationRole::Demoted if is_taken => Ok(item.waiting(takeover::obstacle(&view, &name))),
                 ReplicationRole::Demoted => Ok(item.at(RecoveryStage::Done).noting(format!(
                     "run `{}` at {}",
                     command!("replication failover"),

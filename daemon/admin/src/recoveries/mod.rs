@@ -275,7 +275,12 @@ async fn set_schedule(admin: Admin, Json(schedule): Json<DrillSchedule>) -> Answ
         return invalid("only a drill of the newest points can be scheduled, and at most once a minute");
     }
     if *every_seconds > 0 {
-        Box::pin(plan(&admin, drill)).await?;
+        let (items, _) = Box::pin(plan(&admin, drill)).await?;
+        if let Some(why) = items.first().and_then(|item| item.shown.waits_for.as_ref())
+            && items.iter().all(|item| item.shown.waits_for.is_some())
+        {
+            return invalid(format!("no guest of this drill could start: {why}"));
+        }
     }
     let changed = admin.transact(|view, records| {
         let mut drills = Drills::of(view);

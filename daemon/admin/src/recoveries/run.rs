@@ -95,9 +95,11 @@ impl Pass<'_> {
             return has_started.then(|| item.at(then)).ok_or_else(|| obstacle("its start was canceled"));
         }
         let later = if guest.restart.is_drill { "" } else { "; it starts by itself once that is corrected" };
+        // An attempt that runs may still succeed.
+        let patience = if guest.restart.running().is_some() { WAIT_SECONDS } else { PATIENCE_SECONDS / 2 };
         match self.steps.get(&id) {
             Some(Step::GivenUp) => Err(obstacle(last_error(&view, &guest).unwrap_or_default())),
-            Some(Step::Waits(why)) if self.waited(&item) >= PATIENCE_SECONDS / 2 && item.shown.waits_for.is_some() => {
+            Some(Step::Waits(why)) if self.waited(&item) >= patience && item.shown.waits_for.is_some() => {
                 Err(obstacle(format!("{why}{later}")))
             }
             Some(Step::Waits(why)) => Ok(item.waiting(Some(why.clone()))),

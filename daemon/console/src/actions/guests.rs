@@ -6,9 +6,7 @@ use crate::context::Context;
 use crate::view::widgets::Tone;
 use crate::view::words;
 use xsan_api::text::names;
-use xsan_api::{
-    ApiError, CreateGuestPoint, DEFAULT_ORDER, GuestInfo, JobState, RestartRule, RestartState, RestoreGuest, WaitQuery,
-};
+use xsan_api::{ApiError, CreateGuestPoint, GuestInfo, JobState, RestartRule, RestartState, RestoreGuest, WaitQuery};
 
 /// How long a form waits for its job. That makes its checks first, and the form should keep the input if one fails.
 const CHECKS_SECONDS: u64 = 10;
@@ -50,11 +48,20 @@ async fn delete_point(cx: &Context) -> Planned<'_> {
 
 async fn restarts(cx: &Context) -> Planned<'_> {
     let guest = cx.fields.optional("id").map(|id| GuestInfo::find(&cx.status.guests, &id)).transpose()?;
-    let enabled = cx.fields.or("restarts", "on") == "on";
+    let (enabled, command) = match cx.fields.or("restarts", "on") {
+        "on" => (Some(true), "virt ha enable"),
+        "off" => (Some(false), "virt ha disable"),
+        _ => (None, "virt ha reset"),
+    };
     let title = guest.map_or_else(|| "Restarts of guests".to_owned(), |it| format!("Restarts of guest {}", it.name));
-    let mut form = Form::new(cx, title, if enabled { "virt ha enable" } else { "virt ha disable" });
+    let mut form = Form::new(cx, title, command);
     form.text("If a host fails, its guests start on the others. The rule for a guest overrides those for labels, which override that for all guests.");
-    form.select("restarts", "When their host fails", "on", &[("on", "Restart them"), ("off", "Leave them off")]);
+    form.select(
+        "restarts",
+        "When their host fails",
+        "on",
+        &[("on", "Restart them"), ("off", "Leave them off"), ("reset", "Remove this rule")],
+    );
     let mut rule = RestartRule { enabled, guest: guest.map(|it| it.id.clone()), ..Default::default() };
     if let Some(guest) = guest {
         form.argument(&guest.name);
@@ -66,16 +73,17 @@ async fn restarts(cx: &Context) -> Planned<'_> {
         rule.all_guests = rule.volume_label.is_none();
         form.flag("all-guests", rule.all_guests);
     }
-    let old = guest.and_then(|it| it.restart.as_ref()).map_or(DEFAULT_ORDER, |it| it.order).to_string();
-    let field = input("order", "Order", "Guests with a lower number are started first.").or(&old);
-    let order = if enabled { form.parsed_if_set(field, str::parse) } else { Ok(None) };
+    let hint =
+        "Guests with a lower number are started first, also by a failover. The default is their present order, or 100.";
+    let field = input("order", "Order", hint);
+    let order = if enabled.is_some() { form.parsed_if_set(field, str::parse) } else { Ok(None) };
     form.runs(async move {
         let guests = cx.client.set_restart_rule(&RestartRule { order: order?, ..rule }).await?;
         let blocked =
             guests.iter().filter(|it| it.restart.as_ref().is_some_and(|it| it.state == RestartState::Blocked));
         Ok(match &Vec::from_iter(blocked.map(|it| it.name.as_str()))[..] {
-            [] => "the rule is set".to_owned(),
-            blocked => format!("the rule is set, but these guests cannot move: {}", names(blocked)),
+            [] => "the rules are changed".to_owned(),
+            blocked => format!("the rules are changed, but these guests cannot move: {}", names(blocked)),
         })
     })
 }

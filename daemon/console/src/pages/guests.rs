@@ -43,7 +43,7 @@ fn rules(all: &[RestartRule]) -> Markup {
     let rows = html! {
         @for one in all { tr data-key=(one.selection()) {
             th scope="row" { (one.selection()) }
-            td { @if one.enabled { "enabled" } @else { "disabled" } }
+            td { @if one.enabled == Some(true) { "enabled" } @else { "disabled" } }
             td { @match one.order { Some(order) => (order), None => "-" } }
         } }
     };
@@ -60,7 +60,7 @@ pub(super) async fn list(cx: &Context) -> Page {
         @for one in shown { tr data-key=(one.id) {
             th scope="row" { a href=(route!("/guests/{}", one.id)) { (one.name) } }
             td { (node(one)) }
-            td { (one.state) }
+            td { (one.state_in_text()) }
             td.nowrap { (words::bytes(one.live_bytes)) " of " (words::bytes(one.size)) }
             td { (protection(one.protection)) @if let Some(reason) = &one.reason { p.muted.small { (reason) } } }
             td { (restart(one)) }
@@ -91,7 +91,7 @@ pub(super) async fn list(cx: &Context) -> Page {
 fn facts(guest: &GuestInfo) -> Markup {
     html! { dl.facts {
         (fact("Protection", html! { (protection(guest.protection)) " " (guest.reason.as_deref().unwrap_or_default()) }))
-        (fact("State", guest.state.to_string()))
+        (fact("State", guest.state_in_text()))
         (fact("Host", node(guest)))
         (fact("Restart", html! { (restart(guest)) @for one in guest.restart.iter().flat_map(|it| &it.attempts) { p.small { (words::date(one.millis)) " " (one.to_string()) } } }))
         (fact("Data", format!("{} of {}", words::bytes(guest.live_bytes), words::bytes(guest.size))))

@@ -11,7 +11,7 @@ use xsan_api::{
 use xsan_cluster::guests::{GuestId, GuestRecord};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::points::{Doubt, Evidence, Point};
-use xsan_cluster::report::Facts;
+use xsan_cluster::report::{Facts, NodeReport};
 use xsan_types::VolumeId;
 
 /// Something that a guest uses and a point lacks.
@@ -107,11 +107,14 @@ fn describe(coverage: &Coverage) -> String {
     format!("in {}, {}", title(coverage), coverage.gaps.join(", and "))
 }
 
+fn report_of<'a>(facts: &'a Facts, guest: &GuestRecord) -> Option<&'a NodeReport> {
+    facts.nodes.iter().find(|it| it.id == guest.node).and_then(|it| it.reported()).or(facts.unplaced.as_ref())
+}
+
 /// Why the record of a guest may be out of date.
 fn staleness(facts: &Facts, guest: &GuestRecord) -> Option<String> {
     let node = node_name(&facts.view, guest.node);
-    let report = facts.nodes.iter().find(|it| it.id == guest.node).and_then(|it| it.reported());
-    match report.or(facts.unplaced.as_ref()).map(|report| report.unread_guests.as_ref()) {
+    match report_of(facts, guest).map(|report| report.unread_guests.as_ref()) {
         _ if !facts.metadata_answers => Some("the metadata has no quorum".to_owned()),
         _ if !guest.is_defined() => None,
         _ if guest.state == GuestState::Undefined => Some("it has just left its host".to_owned()),
@@ -198,6 +201,7 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, evidence: &[Evidence]) 
             node: (guest.state != GuestState::Undefined).then(|| node_name(view, guest.node)),
             other_nodes: guest.others.keys().map(|node| node_name(view, *node)).collect(),
             state: guest.state,
+            is_unreachable: guest.state != GuestState::Undefined && report_of(facts, &guest).is_none(),
             disks: guest.parts.disks.iter().map(disk).collect(),
             has_firmware: guest.parts.has_firmware,
             has_tpm: guest.parts.has_tpm,

@@ -126,7 +126,7 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, now_millis: u64) -> Vec
                 None => (RestartState::Ready, None, Some(node)),
             },
             (None, None) => {
-                let obstacle = immobility(view, guest);
+                let obstacle = immobility(view, guest).filter(|_| guest.is_defined());
                 (if obstacle.is_some() { RestartState::Blocked } else { RestartState::Off }, obstacle, None)
             }
         };
@@ -142,10 +142,15 @@ pub fn add_to(status: &mut ClusterStatus, facts: &Facts, now_millis: u64) -> Vec
     }
     status.guests.iter_mut().for_each(|guest| guest.restart = infos.remove(&guest.id));
     guarding.retain(|node| !blocked.contains_key(node) && scene.standings.get(node).is_some_and(|it| !it.has_deputy));
+    let absent =
+        Vec::from_iter(facts.nodes.iter().filter(|it| it.reported().is_none()).map(|it| node_name(view, it.id)));
     for (node, guests) in blocked {
         let (node, listed) = (node_name(view, node), names(&Vec::from_iter(guests.iter().map(|it| it.0))));
         let message = format!("if {node} fails, {listed} cannot be restarted; for {}, {}", guests[0].0, guests[0].1);
-        let advice = "see `xsan virt ha status`; correct that, or turn their restarts off";
+        let advice = match &absent[..] {
+            [] => "see `xsan virt ha status`; correct that, or turn their restarts off".to_owned(),
+            absent => format!("bring {} back, and then see `xsan virt ha status`", names(absent)),
+        };
         problems.push(Problem::new(HealthCode::HA_BLOCKED, Severity::Warning, &node, message, advice));
     }
     for node in guarding.into_iter().map(|node| node_name(view, node)) {

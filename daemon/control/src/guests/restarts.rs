@@ -16,6 +16,9 @@ const PAUSE_MILLIS: u64 = 5_000;
 pub(super) const STABLE_MILLIS: u64 = 600_000;
 /// How long a guest delays those of higher orders, and waits for hosts that are not ready.
 const PATIENCE_MILLIS: u64 = 60_000;
+/// A host gets so many attempts at once. Those that take longer than [`BUSY_MILLIS`] no longer delay others.
+pub(super) const STARTS_MAX: usize = 4;
+const BUSY_MILLIS: u64 = 15_000;
 /// A successor ends its attempt sooner, unless its daemon is absent.
 const ATTEMPT_MILLIS_MAX: u64 = 200_000;
 
@@ -165,6 +168,9 @@ impl Scene<'_> {
         let is_moved = |guest: &GuestRecord| view.node(guest.node).is_none_or(|it| !answers(it.state));
         pending.sort_by_key(|(order, id, guest)| (*order, is_moved(guest), std::cmp::Reverse(guest.memory_bytes), *id));
         let (mut spare, mut current) = (self.spare(&BTreeSet::new()), None);
+        let running = self.guests.iter().filter_map(|(_, guest)| guest.restart.running());
+        let mut busy =
+            Vec::from_iter(running.filter(|it| now_millis.abs_diff(it.millis) < BUSY_MILLIS).map(|it| it.node));
         let mut step = |order: u16, id: GuestId, guest: &GuestRecord| {
             if let Some(attempt) = guest.restart.running() {
                 if self.is_silent(attempt.node) || view.node(attempt.node).is_none() {
@@ -239,6 +245,10 @@ impl Scene<'_> {
                 return Step::Proceeds;
             }
             current = current.or(is_first.then_some(order));
+            if busy.iter().filter(|it| **it == node).count() >= STARTS_MAX {
+                return Step::Proceeds;
+            }
+            busy.push(node);
             let leaves_home = guest.node != node && guest.state != GuestState::Undefined;
             due.restart.former.extend(former.into_iter().chain(leaves_home.then_some(guest.node)));
             // Only the last postponement stays, so that the next attempt prefers another host.

@@ -1,12 +1,15 @@
 use super::garbage;
+use super::placement::Scene;
 use super::protection::{coverage, gaps};
 use super::records::{Sighting, gone, seen};
+use super::restarts::{STARTS_MAX, Step};
 use raft_meta::{AckPolicy, Command, MetaState, Name, NodeState, Transaction};
 use xsan_api::GuestState::{self, Paused, Running, Stopped, Undefined};
 use xsan_api::{PointKind, Protection};
 use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::guests::{GuestId, GuestRecord, Parts, PlanId};
 use xsan_cluster::points::{Doubt, Evidence, Point, PointKey};
+use xsan_cluster::restarts::{Due, Standing};
 use xsan_cluster::schedule::Rule;
 use xsan_cluster::zone::Zone;
 use xsan_types::{ClusterId, DeviceId, NodeId, PoolId, Scheme, VolumeId};
@@ -155,4 +158,21 @@ fn incomplete_points_displace_no_complete_one() {
         (Point::local(&view, Some(GuestId(1))), Rule { every_seconds: 86_400, keep: 2, ..Rule::default() });
     let expired = garbage::expired(&view, &series, (&rule, &Zone::default(), &ClusterTime::of_clock(5 * DAY)));
     assert_eq!(Vec::from_iter(expired.iter().map(|(_, point)| point.created_millis / DAY)), [0, 3]);
+}
+
+#[test]
+fn a_host_starts_few_guests_at_once_and_slow_ones_do_not_stop_the_others() {
+    let (mut view, mut guest) = (cluster(), GuestRecord::default());
+    guest.restart.due = Some(Due { is_imported: true, ..Due::default() });
+    (0..20).for_each(|id| store(&mut view, id, &guest));
+    let standing = Standing { memory_bytes: 1, lacks: [(0, None)].into(), ..Standing::default() };
+    let assign = |now_millis| {
+        let steps = Scene::new(&view, [(NodeId(2), &standing)].into()).steps(now_millis);
+        let assigned = steps.iter().filter_map(|(id, step)| match step {
+            Step::Change(guest) => Some((id, guest)),
+            _ => None,
+        });
+        assigned.inspect(|(id, guest)| store(&mut view, id.0, guest)).count()
+    };
+    assert_eq!([0, 1000, 20_000].map(assign), [STARTS_MAX, 0, STARTS_MAX]);
 }

@@ -88,7 +88,10 @@ pub(super) async fn run(
     report: Option<&Report>,
 ) -> Result<Offer> {
     let began_millis = site.member().time().millis;
-    if Group::find(&site.member().view(), name)?.epoch < epoch {
+    let own = Group::find(&site.member().view(), name)?;
+    if own.epoch < epoch && own.promotion.is_some() {
+        return Err(refused(ErrorKind::Unavailable, "its promotion has not finished", "see `xsan health` there"));
+    } else if own.epoch < epoch {
         return invalid("its role is older than that of this site", "see `xsan health`");
     }
     let mut group = confirm(site, name, id, has, report).await?;

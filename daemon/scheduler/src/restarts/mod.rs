@@ -50,7 +50,7 @@ enum Duty {
 }
 
 fn duties_of(view: &MetaState, here: NodeId) -> Vec<Duty> {
-    let (mut duties, mut is_used) = (Vec::new(), !Rules::of(view).0.is_empty());
+    let (mut duties, mut is_used) = (Vec::new(), Rules::of(view).are_used());
     for (id, GuestRecord { restart, .. }) in GuestRecord::all(view) {
         is_used |= restart.guard.is_some() || restart.due.is_some() || !restart.former.is_empty();
         duties.extend(restart.running().filter(|it| it.node == here).map(|it| Duty::Start(id, it.millis)));
@@ -121,8 +121,8 @@ impl Scheduler {
 
     /// The same for a report, which omits it while restarts are not in use.
     pub fn reported_standing(&self) -> Option<Standing> {
-        let is_used = self.restarts.lease.lock().is_kept
-            || self.member.is_witness() && !Rules::of(&self.member.view()).0.is_empty();
+        let is_used =
+            self.restarts.lease.lock().is_kept || self.member.is_witness() && Rules::of(&self.member.view()).are_used();
         is_used.then(|| self.standing())
     }
 
