@@ -137,6 +137,11 @@ impl GuestRecord {
         matches!(self.state, GuestState::Running | GuestState::Paused)
     }
 
+    /// Whether it has a process, or waits for one.
+    pub fn should_run(&self) -> bool {
+        self.is_active() || self.restart.due.is_some_and(|due| !due.stays_off)
+    }
+
     /// The guests whose records differ from those in `before`.
     pub fn changed<'a>(view: &'a MetaState, before: &'a MetaState) -> impl Iterator<Item = GuestId> + 'a {
         let keys = view.changed_records(before).filter(|key| key.table == Self::TABLE);

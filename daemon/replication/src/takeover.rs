@@ -1,7 +1,7 @@
 //! What a site must know in order to start the guests of its peer (docs/design/restarts.md#sites).
 
 use crate::protocol::{Handover, Startup, Summary};
-use crate::records::{Group, Named, Peer, Role};
+use crate::records::{Group, Named, Peer, Promotion, Role};
 use crate::{Result, invalid};
 use raft_meta::{MetaState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
@@ -76,7 +76,7 @@ impl Takeover {
         let is_current = |(epoch, _): &&(u64, Handover)| *epoch == group.epoch && group.role != Role::Primary;
         Some(Startup {
             order: self.order(view, rules, group, guest.as_ref()),
-            runs: guest.is_some_and(|(_, it)| it.is_active() || it.restart.due.is_some_and(|due| !due.stays_off)),
+            runs: guest.is_some_and(|(_, it)| it.should_run()),
             handover: self.offered.get(&group.id).filter(is_current).map(|(_, handover)| *handover),
         })
     }
@@ -140,6 +140,13 @@ pub fn obstacle(view: &MetaState, name: &str) -> Option<String> {
     let group = Group::get(view, name).ok()??;
     let own = group.fault.or_else(|| Peer::get(view, &group.peer).ok()?.filter(|peer| !peer.is_reached)?.fault);
     own.map(|fault| fault.message).or_else(|| Some(format!("at site {}: {}", group.peer, group.seen?.fault?)))
+}
+
+/// Whether this site is the primary of a group, or will be without a further word from its peer.
+pub fn is_promoted(view: &MetaState, name: &str) -> bool {
+    let is_so =
+        |group: Group| group.role == Role::Primary || matches!(group.promotion, Some(Promotion::Decided { .. }));
+    Group::get(view, name).ok().flatten().is_some_and(is_so)
 }
 
 /// The names of all groups.

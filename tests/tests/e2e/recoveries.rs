@@ -150,6 +150,13 @@ fn one_command_takes_over_a_lost_site_and_two_return_its_guests() {
     });
     assert!(west.run("replication failover dr-db --force --yes --before 1s").stderr.contains("promoted already"));
     assert_eq!(east.run("replication handover --yes").code, 0);
+    // The definition that is left at the first site has the old name.
+    west.ok("volume rename old older");
+    west.write(
+        "old.xml",
+        west.read("old.xml").replace("name='old'", "name='older'").replace("/old.sock", "/older.sock"),
+    );
+    until(&east, "volume list", |volumes| volumes.to_string().contains("\"older\""));
     until(&west, "virt list", |guests| all(guests, |it| it["protection"] == "protected"));
     let handover = west.run("replication handover --yes");
     assert!(handover.code == 0 && !handover.stderr.contains("cannot run"), "{handover:?}");
@@ -196,6 +203,39 @@ fn a_guest_that_cannot_move_stops_no_other_and_a_repeated_command_completes_it()
         (east.ok("replication show dr-web")["role"].clone(), west.ok("replication show dr-evil")["role"].clone()),
         (json!("primary"), json!("primary"))
     );
+}
+
+#[test]
+fn a_handover_keeps_a_guest_that_cannot_start_and_one_that_is_repeated_starts_the_others() {
+    let [east, west] = sites();
+    define(&east, "local", "<disk type='file'><source file='/a.img'/><target dev='vdc'/></disk>", true);
+    until(&east, "replication show dr-local", |it| !it["age_seconds"].is_null());
+    east.write("db.hangs", "");
+    std::thread::scope(|scope| {
+        scope.spawn(|| east.run("replication handover --yes"));
+        until(&east, "replication show dr-web", |it| it["role"] == "demoted");
+        let job = east.ok("replication report")["job"]["id"].take();
+        east.ok(&format!("job cancel {}", job.as_str().expect("an ID")));
+    });
+    east.remove("db.runs");
+    let handed = json!({ "db": "done", "local": "failed", "old": "done", "web": "done" });
+    assert_eq!(stages(&east, "replication handover --yes"), (handed, 3));
+    assert!(east.root.join("local.runs").exists());
+    until(&west, "replication failover dr-db dr-web --dry-run", |plan| all(&plan["items"], |it| it["starts"] == true));
+}
+
+#[test]
+fn a_forced_failover_takes_only_the_groups_of_the_site_that_is_lost() {
+    let ([mut east, west], north) = (sites(), site("prod"));
+    define(&north, "mail", "", true);
+    let invitation = north.ok("replication invite west")["invitation"].as_str().expect("a text").to_owned();
+    west.ok(&format!("replication accept north {invitation}"));
+    north.ok("replication create mail --to west --guest mail --every 1s");
+    until(&west, "replication show mail", |it| !it["age_seconds"].is_null());
+    assert!(west.run("replication failover --force --yes").stderr.contains("all other sites respond"));
+    east.cluster.kill();
+    let taken = json!({ "db": "started", "web": "started", "old": "done" });
+    assert_eq!(stages(&west, "replication failover --force --yes"), (taken, 0));
 }
 
 #[test]

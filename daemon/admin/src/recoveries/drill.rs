@@ -45,7 +45,7 @@ fn copy(
     let stored = admit(stored, &|_| Some(network.clone()), Some((&name, number[0] << 64 | number[1])))
         .map_err(ApiError::from)?;
     let due = Due { order: item.order, since_millis: admin.cluster.time().millis, is_imported: true, stays_off: false };
-    Ok(Arrival { stored, due, is_drill: true })
+    Ok(Arrival { stored, due, is_drill: true, predecessor: None })
 }
 
 fn of_backups(view: &MetaState, name: &str, wanted: &[String]) -> Result<Vec<Planned>, ClusterError> {

@@ -2,7 +2,7 @@
 
 use super::run::{PATIENCE_SECONDS, Pass, obstacle};
 use super::{Item, Planned, groups};
-use crate::handler::Admin;
+use crate::handler::{Admin, invalid};
 use crate::jobs::{self, Work};
 use crate::replication::{change_group, site};
 use futures::future::OptionFuture;
@@ -61,6 +61,7 @@ async fn arrival(admin: &Admin, item: &RecoveryItem, peer: &str, point: Option<&
         stored,
         due: Due { order: item.order, since_millis, is_imported: true, stays_off: !item.starts },
         is_drill: false,
+        predecessor: takeover::guest(&view, &item.source).map(|(id, _)| id),
     };
     arrival.check(&view).map_err(by_hand)?;
     Ok(arrival)
@@ -97,15 +98,21 @@ pub(super) async fn plan(
         it.role == ReplicationRole::Replica || it.role == ReplicationRole::Primary && it.awaits_guest
     };
     let (site, mut contacts, mut planned) = (site(admin)?, BTreeMap::new(), Vec::new());
-    for group in groups(admin, request, is_fit)? {
-        if !request.force && !contacts.contains_key(&group.peer) {
-            contacts.insert(group.peer.clone(), group::refresh(site, &group.name).await?.err());
-            damage::note(site.serving.member(), &admin.cluster.facts().await).await?;
-        }
+    let peers = BTreeMap::from_iter(groups(admin, request, is_fit)?.into_iter().map(|group| (group.peer, group.name)));
+    // With several peers, a forced failover concerns only those that are lost.
+    let chooses_peers = request.force && request.names.is_empty() && peers.len() > 1;
+    for (peer, name) in peers.into_iter().filter(|_| !request.force || chooses_peers) {
+        contacts.insert(peer, group::refresh(site, &name).await?.err());
+        damage::note(site.serving.member(), &admin.cluster.facts().await).await?;
+    }
+    let mut groups = groups(admin, request, is_fit)?;
+    groups.retain(|group| !chooses_peers || contacts.get(&group.peer).is_some_and(Option::is_some));
+    if chooses_peers && groups.is_empty() {
+        return invalid("all other sites respond, so name the groups that this one is to take");
     }
     let takes_newest = request.force && request.names.is_empty() && request.before_millis.is_none();
     let left_out = if takes_newest { left_out(&admin.cluster.view()) } else { BTreeMap::new() };
-    for group in groups(admin, request, is_fit)? {
+    for group in groups {
         let (mut item, peer) = (of_point(admin, &group, request.before_millis), &group.peer);
         if request.force && group.role == ReplicationRole::Replica {
             warnings.push(match group.peer_role {
@@ -166,11 +173,17 @@ pub(super) async fn advance(pass: &Pass<'_>, number: usize, item: Item) -> Resul
     let (site, group) = (site(admin)?, status::show(&admin.cluster.view(), &name, pass.now_millis())?);
     match item.shown.stage {
         RecoveryStage::Planned => {
-            if group.role != ReplicationRole::Primary && !group.is_promoting {
-                let promotion = promotion(pass.request, &item.shown);
-                pass.commit(|view, _, batch| group::promote(site, view, batch, &name, &promotion, None)).await?;
-            }
-            Ok(item.at(RecoveryStage::Promoting))
+            let promotion = promotion(pass.request, &item.shown);
+            let promoting = pass.step((number, item.at(RecoveryStage::Promoting)), |view, _, batch| {
+                match (takeover::is_promoted(view, &name), &promotion.point) {
+                    (true, None) => Ok(()),
+                    (true, Some(_)) if status::show(view, &name, 0)?.role == ReplicationRole::Primary => {
+                        Err(obstacle("it was promoted meanwhile, so --before cannot change its data"))
+                    }
+                    _ => group::promote(site, view, batch, &name, &promotion, None),
+                }
+            });
+            promoting.await
         }
         RecoveryStage::Promoting if group.is_promoting => match group.error {
             Some(error) if item.shown.waits_for.is_some() && pass.waited(&item) >= PATIENCE_SECONDS => {

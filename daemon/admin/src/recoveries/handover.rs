@@ -1,6 +1,6 @@
 //! Shuts guests down in the reverse of their order, demotes their groups, and offers these to the other site.
 
-use super::run::{Pass, obstacle};
+use super::run::{PATIENCE_SECONDS, Pass, obstacle};
 use super::{Item, Planned, groups};
 use crate::backup_schedules::scheduler;
 use crate::handler::Admin;
@@ -22,7 +22,7 @@ use xsan_scheduler::Action;
 /// A guest that is still booting ignores the request to shut down.
 const ASK_EVERY_SECONDS: u32 = 15;
 
-/// The groups whose guests were running when a handover failed within the last hour. The operator may have ended them for it.
+/// The groups whose guests were running when a handover failed or was canceled within the last hour. The operator may have ended them for it.
 fn asked_to_stop(view: &MetaState, now_millis: u64) -> BTreeSet<String> {
     let is_recent = |job: &Job| {
         matches!(&job.work, Work::Recover(it) if it.kind == RecoveryKind::Handover)
@@ -31,7 +31,7 @@ fn asked_to_stop(view: &MetaState, now_millis: u64) -> BTreeSet<String> {
     let items = jobs::ended(view).filter(|(_, job)| is_recent(job)).flat_map(|(id, _)| Item::all(view, id));
     // The last attempt for each group counts.
     let last = BTreeMap::from_iter(
-        items.map(|Item { shown, .. }| (shown.source, shown.starts && shown.stage == RecoveryStage::Failed)),
+        items.map(|Item { shown, .. }| (shown.source, shown.starts && shown.stage != RecoveryStage::Done)),
     );
     last.into_iter().filter_map(|(group, has_run)| has_run.then_some(group)).collect()
 }
@@ -61,7 +61,7 @@ pub(super) async fn plan(
         let (peer, guest) = (&group.peer, takeover::guest(&view, &group.name));
         let (order, _) = takeover::startup(&view, &group.name, 0).unwrap_or_default();
         let rival_is_later = takeover::rival_is_later(&view, &group.name);
-        let (has_taken_over, runs) = (rival_is_later.is_some(), guest.as_ref().is_some_and(|it| it.1.is_active()));
+        let (has_taken_over, runs) = (rival_is_later.is_some(), guest.as_ref().is_some_and(|it| it.1.should_run()));
         let node = guest.as_ref().filter(|(_, it)| it.is_defined()).map(|(_, it)| node_name(&view, it.node));
         let shown = RecoveryItem {
             source: group.name.clone(),
@@ -89,9 +89,13 @@ pub(super) async fn plan(
             _ if group.age_seconds.is_none() && !has_taken_over => {
                 Some(format!("site {peer} has no recovery point of it yet"))
             }
-            _ => guest
-                .filter(|(_, it)| it.is_proxmox && runs)
-                .map(|_| "shut its guest down in Proxmox VE first".to_owned()),
+            _ => guest.filter(|_| runs).and_then(|(_, it)| match it.parts.omissions.first() {
+                _ if it.is_proxmox => Some("shut its guest down in Proxmox VE first".to_owned()),
+                Some(why) if !has_taken_over => {
+                    Some(format!("site {peer} could not start its guest, because {why}; shut that down first"))
+                }
+                _ => None,
+            }),
         };
         (
             refusal
@@ -172,7 +176,15 @@ pub(super) async fn advance(pass: &Pass<'_>, item: Item) -> Result<Item, Cluster
             match group.role {
                 ReplicationRole::Replica => Ok(item.at(RecoveryStage::Done)),
                 ReplicationRole::Primary => Err(obstacle("it was promoted again at this site")),
-                ReplicationRole::Demoted if is_taken => Ok(item.waiting(takeover::obstacle(&view, &name))),
+                ReplicationRole::Demoted if is_taken => {
+                    let is_late = item.shown.waits_for.is_some() || pass.waited(&item) >= PATIENCE_SECONDS;
+                    let late = || {
+                        is_late.then(|| {
+                            format!("site {} has not taken it yet; see `xsan replication report` there", group.peer)
+                        })
+                    };
+                    Ok(item.waiting(takeover::obstacle(&view, &name).or_else(late)))
+                }
                 ReplicationRole::Demoted => Ok(item.at(RecoveryStage::Done).noting(format!(
                     "run `{}` at {}",
                     command!("replication failover"),

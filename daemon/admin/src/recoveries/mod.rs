@@ -194,7 +194,12 @@ async fn plan(admin: &Admin, request: &StartRecovery) -> Result<(Vec<Item>, Vec<
 /// The running job that a new one would disturb. Failovers and handovers exclude each other, as do drills.
 fn rival(view: &MetaState, kind: RecoveryKind) -> Option<RecoveryInfo> {
     let mut running = jobs::running(view).filter_map(|(id, job)| shown(view, id, &job));
-    running.find(|other| (other.kind == RecoveryKind::Drill) == (kind == RecoveryKind::Drill))
+    // Two sites may hand groups to each other at the same time.
+    let only_waits = |other: &RecoveryInfo| {
+        (kind, other.kind) == (RecoveryKind::Failover, RecoveryKind::Handover)
+            && other.items.iter().all(|item| item.stage >= RecoveryStage::Demoted)
+    };
+    running.find(|other| (other.kind == RecoveryKind::Drill) == (kind == RecoveryKind::Drill) && !only_waits(other))
 }
 
 fn add(
@@ -314,6 +319,10 @@ pub(crate) async fn start_due(admin: &Admin) -> Result<(), ClusterError> {
         (None, Some(schedule)) => schedule.drill,
         (None, None) => return Ok(()),
     };
+    // An offer is taken only once, so it waits for a link that has just failed.
+    if let Some(name) = handed.iter().flatten().next() {
+        xsan_replication::groups::refresh(crate::replication::site(admin)?, name).await??;
+    }
     // A schedule whose groups are gone must not stay silent.
     let refused = |error: ClusterError| vec![Item::default().failed(error)];
     let items = if handed.as_ref().is_some_and(Vec::is_empty) {

@@ -13,7 +13,7 @@ use xsan_api::text::names;
 use xsan_api::{ApiError, RecoveryKind, RecoveryStage, StartRecovery};
 use xsan_cluster::ClusterError;
 use xsan_cluster::guests::{GuestId, GuestRecord};
-use xsan_cluster::maps::node_name;
+use xsan_cluster::maps::{answers, node_name};
 use xsan_cluster::restarts::Outcome;
 use xsan_control::guests::restarts::{Step, last_error};
 use xsan_scheduler::Arrival;
@@ -66,18 +66,31 @@ impl Pass<'_> {
         committed.await
     }
 
-    /// Makes the guest of an item due, in one change with the item.
-    pub async fn import(&self, number: usize, item: Item, arrival: &Arrival) -> Result<Item, ClusterError> {
-        let item =
-            Item { guest: Some(arrival.id()), since_millis: self.now_millis(), ..item }.at(RecoveryStage::Starting);
-        let imported = self.commit(|view, records, _| {
+    /// Commits a change together with the next stage of its item, so that it is not repeated.
+    pub async fn step(
+        &self,
+        (number, item): (usize, Item),
+        change: impl Fn(&MetaState, &mut Transaction, &mut Batch) -> Result<(), ClusterError>,
+    ) -> Result<Item, ClusterError> {
+        let item = Item { since_millis: self.now_millis().max(item.since_millis + 1), ..item };
+        let committed = self.commit(|view, records, batch| {
             item.put(view, records, self.id, number);
+            change(view, records, batch)
+        });
+        committed.await.map(|()| item)
+    }
+
+    /// Makes the guest of an item due.
+    pub async fn import(&self, number: usize, item: Item, arrival: &Arrival) -> Result<Item, ClusterError> {
+        let item = Item { guest: Some(arrival.id()), ..item }.at(RecoveryStage::Starting);
+        let imported = self.step((number, item), |view, records, _| {
             // An earlier job has left it due, or the operator has started it.
+            let runs = |it: &GuestRecord| it.is_active() && view.node(it.node).is_some_and(|node| answers(node.state));
             let is_busy =
-                GuestRecord::of(view, arrival.id()).is_some_and(|it| it.is_active() || it.restart.running().is_some());
+                GuestRecord::of(view, arrival.id()).is_some_and(|it| runs(&it) || it.restart.running().is_some());
             Ok(if is_busy { arrival.check(view) } else { arrival.import(view, records) }?)
         });
-        imported.await.map(|()| item)
+        imported.await
     }
 
     /// Follows the start of an item's guest. It gets the stage `then` when that is done.

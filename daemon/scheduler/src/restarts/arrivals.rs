@@ -11,7 +11,7 @@ use raft_meta::{BackupSchedule, MetaState, Transaction};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use xsan_api::{ApiError, SourceLocation};
+use xsan_api::{ApiError, GuestState, SourceLocation};
 use xsan_backup_client::{StoredGuest, identity_of};
 use xsan_cluster::guests::{Definition, GuestId, GuestRecord, Parts};
 use xsan_cluster::restarts::{Due, Files, Restart, Standing};
@@ -45,6 +45,8 @@ pub struct Arrival {
     pub due: Due,
     /// It is a copy in a drill.
     pub is_drill: bool,
+    /// The guest of this site that its group has had. It may replace that, whatever its volumes are called now.
+    pub predecessor: Option<GuestId>,
 }
 
 impl Arrival {
@@ -56,19 +58,19 @@ impl Arrival {
     fn record(&self, view: &MetaState) -> GuestRecord {
         let (old, (memory_bytes, needs)) =
             (GuestRecord::of(view, self.id()).unwrap_or_default(), needs_of(&self.stored.definition));
+        // A host that is down may still have a process.
+        let former = old.restart.former.iter().copied().chain(old.is_active().then_some(old.node)).collect();
+        let (state, boot) = (old.state.min(GuestState::Stopped), 0);
         let parts = Parts { disks: self.stored.disks.clone(), omissions: Vec::new(), ..old.parts };
         GuestRecord {
             name: self.stored.name.clone(),
             memory_bytes: if self.due.stays_off { 0 } else { memory_bytes },
             needs,
+            state,
+            boot,
             newest_volume: parts.volumes(view).max().unwrap_or_default(),
             parts,
-            restart: Restart {
-                due: Some(self.due),
-                former: old.restart.former,
-                is_drill: self.is_drill,
-                ..Restart::default()
-            },
+            restart: Restart { due: Some(self.due), former, is_drill: self.is_drill, ..Restart::default() },
             ..old
         }
     }
@@ -81,7 +83,12 @@ impl Arrival {
         let shares_volume =
             |it: &GuestRecord| it.parts.disks.iter().any(|(_, name)| self.stored.disks.iter().any(|it| it.1 == *name));
         let is_rival = |(id, it): &(GuestId, GuestRecord)| {
-            it.is_defined() && if *id == self.id() { !shares_volume(it) } else { it.name == self.stored.name }
+            it.is_defined()
+                && if *id == self.id() {
+                    !shares_volume(it) && self.predecessor != Some(*id)
+                } else {
+                    it.name == self.stored.name
+                }
         };
         let text = |(_, it): (_, GuestRecord)| format!("guest {} of this site has its name or its UUID", it.name);
         GuestRecord::all(view)
