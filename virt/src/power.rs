@@ -1,23 +1,22 @@
 //! Starts, pauses and ends guests for the cluster (docs/design/restarts.md). A guest is named by its UUID.
 
-use crate::libvirt::{HELD, Libvirt, Order, connect};
+use crate::libvirt::{Libvirt, Order, connect};
 use crate::needs::{DRILL_NETWORK, Need};
-use crate::{Error, error, monitor};
+use crate::{Error, error, running};
+use rustix::io::Errno;
+use rustix::process::{Signal, kill_process};
 use std::path::Path;
-use xsan_types::ErrorKind::{Invalid, NotFound};
+use xsan_env::OsRuntime;
+use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
 
 /// What the cluster does to a guest. Each action can be repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Action {
     /// Starts it.
     Start,
-    /// Pauses it, unless an administrator has done that.
-    Hold,
-    /// Resumes it, if it is held.
-    Release,
     /// Ends its process.
     Destroy,
-    /// Also removes its definition, but not its UEFI variables.
+    /// Also removes its definition, but not its UEFI variables and TPM state.
     Undefine,
     /// Also removes those.
     Delete,
@@ -32,45 +31,37 @@ pub async fn active() -> Result<Vec<String>, Error> {
     connect().await?.active().await
 }
 
-pub(crate) async fn is_held(libvirt: &impl Libvirt, domain: &str) -> Result<bool, Error> {
-    Ok(libvirt.definition(domain, false).await?.contains(HELD))
-}
-
-/// QEMU stops a guest at once, but libvirt shows that only when its I/O has ended. Marks that were waiting for that arrive late.
-async fn release(libvirt: &impl Libvirt, domain: &str) -> Result<(), Error> {
-    while is_held(libvirt, domain).await? {
-        // It waits for an unfinished pause.
-        libvirt.order(domain, Order::Mark).await?;
-        if libvirt.state(domain).await?.is_paused() {
-            libvirt.order(domain, Order::Resume).await?;
-        }
-        libvirt.order(domain, Order::Unmark).await?;
-    }
-    Ok(())
+/// Stops or continues the processes of the selected guests. libvirt cannot pause them: each guest whose disk hangs would occupy one
+/// of its 20 workers.
+pub async fn hold(is_held: bool, is_selected: impl Fn(&str) -> bool) -> Result<(), Error> {
+    let (processes, signal) =
+        (OsRuntime::current().blocking(running::processes).await, if is_held { Signal::STOP } else { Signal::CONT });
+    let selected = processes.into_iter().filter(|(uuid, _)| is_selected(uuid));
+    let errors = selected.filter_map(|(_, pid)| kill_process(pid, signal).err()).filter(|errno| *errno != Errno::SRCH);
+    errors
+        .last()
+        .map_or(Ok(()), |errno| Err(error(Unavailable, format!("cannot signal the QEMU of a guest: {errno}"), "")))
 }
 
 /// A guest that does not exist needs no action, and cannot be started.
 pub async fn act(uuid: &str, action: Action) -> Result<(), Error> {
     let libvirt = connect().await?;
     let acting = async {
-        let state = libvirt.state(uuid).await?;
-        let orders: &[Order] = match action {
-            Action::Start if !state.is_active() => &[Order::Start],
-            Action::Hold if state.is_active() && !state.is_paused() => &[Order::Mark, Order::Pause],
-            // Otherwise `xsan virt resume` would resume it.
-            Action::Hold if monitor::is_paused_by_error(&libvirt, uuid).await? => &[Order::Mark],
-            Action::Release => return release(&libvirt, uuid).await,
-            Action::Destroy if state.is_active() => &[Order::Destroy],
-            Action::Undefine => &[Order::Destroy, Order::Undefine][usize::from(!state.is_active())..],
-            Action::Delete => &[Order::Destroy, Order::Delete][usize::from(!state.is_active())..],
-            Action::ShutDown if state.is_active() => &[Order::ShutDown],
-            Action::Ping => &[Order::Ping],
-            Action::Start | Action::Hold | Action::Destroy | Action::ShutDown => &[],
-        };
-        for order in orders {
-            libvirt.order(uuid, *order).await?;
+        let is_active = libvirt.state(uuid).await?.is_active();
+        if is_active && [Action::Destroy, Action::Undefine, Action::Delete].contains(&action) {
+            libvirt.order(uuid, Order::Destroy).await?;
         }
-        Ok(())
+        let order = match action {
+            Action::Start if !is_active => Order::Start,
+            Action::Undefine if libvirt.order(uuid, Order::Undefine { keeps_tpm: true }).await.is_err() => {
+                Order::Undefine { keeps_tpm: false }
+            }
+            Action::Delete => Order::Delete,
+            Action::ShutDown if is_active => Order::ShutDown,
+            Action::Ping => Order::Ping,
+            Action::Start | Action::Destroy | Action::Undefine | Action::ShutDown => return Ok(()),
+        };
+        libvirt.order(uuid, order).await
     };
     match acting.await {
         Err(Error::Refused(cause))

@@ -2,7 +2,7 @@
 
 use crate::libvirt::{Libvirt, Order, connect};
 use crate::{Error, error};
-use crate::{guests, monitor, power};
+use crate::{guests, monitor};
 use futures::StreamExt;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -85,9 +85,7 @@ async fn resume_paused(client: &Client, libvirt: &impl Libvirt) -> Result<BTreeS
     let mut resumed = BTreeSet::new();
     for domain in BTreeSet::from_iter(all.into_iter().filter(|one| one.now && !one.missing).map(|one| one.domain)) {
         // The guest may have stopped meanwhile.
-        if monitor::is_paused_by_error(libvirt, &domain).await.unwrap_or(false)
-            && !power::is_held(libvirt, &domain).await?
-        {
+        if monitor::is_paused_by_error(libvirt, &domain).await.unwrap_or(false) {
             libvirt.order(&domain, Order::Resume).await?;
             resumed.insert(domain);
         }

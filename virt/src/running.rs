@@ -3,9 +3,10 @@
 //! Nothing here may call libvirt, whose workers may all be waiting for such a QEMU.
 
 use crate::definition::{self, Layer};
-use rustix::process::{FlockType, fcntl_getlk};
+use crate::xml::child;
+use rustix::process::{FlockType, Pid, fcntl_getlk};
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use xsan_api::socket_alias;
 use xsan_gateway::gate::{Permission, requested};
 use xsan_types::VolumeId;
@@ -28,10 +29,7 @@ pub enum Export {
 
 /// The guest whose QEMU has this process ID, with its disks at the node of `nbd_socket`. It blocks.
 pub fn guest_of(pid: i32, nbd_socket: &Path) -> Option<Guest> {
-    let files =
-        fs::read_dir(crate::hypervisor_root().join("run/libvirt/qemu")).ok()?.flatten().map(|entry| entry.path());
-    let pid_file =
-        files.filter(|path| path.extension().is_some_and(|it| it == "pid")).find(|it| holder(it) == Some(pid))?;
+    let pid_file = pid_files().find(|it| holder(it).is_some_and(|holder| holder.as_raw_nonzero().get() == pid))?;
     let status = fs::read_to_string(pid_file.with_extension("xml")).unwrap_or_default();
     let is_own =
         |layer: &Layer| layer.node_dir().is_some_and(|dir| socket_alias::is_same(&dir.join("nbd.sock"), nbd_socket));
@@ -39,10 +37,24 @@ pub fn guest_of(pid: i32, nbd_socket: &Path) -> Option<Guest> {
     Some(Guest { name: pid_file.file_stem()?.to_string_lossy().into_owned(), disks })
 }
 
+/// The UUID and the process of each guest that has one. It blocks.
+pub(crate) fn processes() -> Vec<(String, Pid)> {
+    let process = |pid_file: PathBuf| {
+        let status = fs::read_to_string(pid_file.with_extension("xml")).ok()?;
+        let status = definition::parse(&status).ok()?;
+        Some((child(child(status.root_element(), "domain")?, "uuid")?.text()?.to_owned(), holder(&pid_file)?))
+    };
+    pid_files().filter_map(process).collect()
+}
+
+fn pid_files() -> impl Iterator<Item = PathBuf> {
+    let files = fs::read_dir(crate::hypervisor_root().join("run/libvirt/qemu")).into_iter().flatten().flatten();
+    files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|it| it == "pid"))
+}
+
 /// The process that has the write lock on a PID file. Unlike the content, QEMU cannot forge that, and it ends with the process.
-fn holder(pid_file: &Path) -> Option<i32> {
-    let lock = fcntl_getlk(File::open(pid_file).ok()?, &FlockType::ReadLock.into()).ok()??;
-    Some(lock.pid?.as_raw_nonzero().get())
+fn holder(pid_file: &Path) -> Option<Pid> {
+    fcntl_getlk(File::open(pid_file).ok()?, &FlockType::ReadLock.into()).ok()??.pid
 }
 
 fn disk(layer: Layer) -> Option<(Export, Permission)> {

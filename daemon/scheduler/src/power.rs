@@ -20,6 +20,10 @@ impl Power for LibvirtPower {
         Box::pin(async move { Ok(power::act(uuid, action).await?) })
     }
 
+    fn hold<'a>(&'a self, is_held: bool, is_selected: &'a (dyn Fn(&str) -> bool + Sync)) -> Pending<'a, ()> {
+        Box::pin(async move { Ok(power::hold(is_held, is_selected).await?) })
+    }
+
     fn memory_bytes(&self) -> Pending<'_, u64> {
         Box::pin(async { Ok(power::memory_bytes().await?) })
     }

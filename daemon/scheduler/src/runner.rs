@@ -75,6 +75,8 @@ pub trait Power: Send + Sync {
     fn active(&self) -> Pending<'_, Vec<String>>;
     /// See [`xsan_virt::power::act`].
     fn act<'a>(&'a self, uuid: &'a str, action: Action) -> Pending<'a, ()>;
+    /// See [`xsan_virt::power::hold`].
+    fn hold<'a>(&'a self, is_held: bool, is_selected: &'a (dyn Fn(&str) -> bool + Sync)) -> Pending<'a, ()>;
     /// The memory of this host, in bytes.
     fn memory_bytes(&self) -> Pending<'_, u64>;
     /// Fails unless this host has what a guest needs.

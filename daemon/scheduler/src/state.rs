@@ -3,6 +3,7 @@
 
 use crate::scheduler::Scheduler;
 use lsm_block::Piece;
+use raft_meta::MetaState;
 use raft_meta::{Batch, Creation, MetaError, NEW_VOLUME, NewObject, Transaction};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SystemRandom, generate};
@@ -12,6 +13,7 @@ use xsan_api::{ApiError, GuestDefinition, HostFile};
 use xsan_backup::GuestFile;
 use xsan_backup_client::Guest;
 use xsan_cluster::ClusterError;
+use xsan_cluster::guests::{Definition, GuestId, GuestRecord};
 use xsan_cluster::points::{self, StateKey, state_volume, state_volume_name};
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
@@ -41,6 +43,13 @@ fn random<const N: usize>() -> [u8; N] {
 }
 
 impl State {
+    /// What the metadata has of a guest. That includes its files only if its restarts are on.
+    pub fn recorded(view: &MetaState, id: GuestId) -> Option<Self> {
+        let (GuestRecord { name, is_proxmox, .. }, definition) =
+            GuestRecord::of(view, id).zip(Definition::of(view, id))?;
+        Some(Self { is_proxmox, name, definition, files: crate::restarts::stored_files(view, id).unwrap_or_default() })
+    }
+
     /// That of a guest which was read with its files.
     pub fn of(guest: &Guest) -> Self {
         let Guest { is_proxmox, name, definition, files, .. } = guest.clone();

@@ -19,13 +19,13 @@ use xsan_cluster::restarts::Rules;
 use xsan_control::guests::garbage;
 use xsan_control::guests::records::{self, Sighting, is_on};
 use xsan_control::guests::restarts;
-use xsan_env::Moment;
 use xsan_types::{ErrorKind, NodeId};
 use xsan_virt::needs::Needs;
 
 const SCAN_EVERY: Duration = Duration::from_secs(60);
 /// How often the times of the hypervisor's directories are compared.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_secs(3);
 const SCAN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The protection of a host's guests is unknown if its last scan is older.
 const CURRENT_FOR: Duration = Duration::from_secs(180);
@@ -111,9 +111,11 @@ impl Scheduler {
             if old.as_ref().is_some_and(|it| it.restart.former.contains(&node)) {
                 return;
             }
-            if let Some(crashed) =
-                old.as_ref().filter(|it| it.restart.is_guarded() && records::has_crashed(it, node, boot))
-                && guest.is_none_or(|guest| !guest.is_active)
+            let is_lost = |it: &GuestRecord| {
+                records::has_crashed(it, node, boot) && guest.is_none_or(|guest| !guest.is_active)
+                    || it.is_active() && view.node(it.node).is_none()
+            };
+            if let Some(crashed) = old.as_ref().filter(|it| it.restart.is_guarded() && is_lost(it))
                 && let Some(order) = Rules::of(view).order(view, id, crashed)
             {
                 old = Some(restarts::lost(crashed.clone(), order, now_millis));
@@ -368,7 +370,8 @@ impl Scheduler {
 
     /// Scans this host every minute, and soon after each change. The leader also deletes what nothing needs.
     pub(crate) async fn watch(&self) {
-        let (env, mut last) = (&self.member.env, None::<(Moment, Option<u64>)>);
+        let env = &self.member.env;
+        let (mut next_scan, mut next_cleaning, mut known) = (env.now(), env.now(), None);
         let Some(hypervisor) = self.hypervisor() else { return };
         loop {
             // This host may be the destination of a migration whose source has only now left, or failed.
@@ -379,18 +382,19 @@ impl Scheduler {
             let rivals = rivals.fold(0, |all, (id, _)| all ^ id.0);
             drop(view);
             let stamp = hypervisor.stamp().await.map(|stamp| stamp ^ rivals);
-            let is_due = last.is_none_or(|(at, _)| env.now().since(at) >= SCAN_EVERY);
-            if is_due || last.is_some_and(|(_, known)| known != stamp) {
-                last = Some((env.now(), stamp));
+            if env.now() >= next_scan || known != stamp {
+                (next_scan, known) = (env.now().after(SCAN_EVERY), stamp);
                 let has_guests = GuestRecord::all(&self.member.view()).any(|(_, it)| is_on(&it, self.here()));
                 if (stamp.is_some() || has_guests)
                     && !self.member.is_witness()
                     && let Some(Err(error)) = self.scan_guests(ScanGuests {}).await
                 {
                     tracing::debug!(error = error.message, "cannot read the guests of this host");
+                    next_scan = env.now().after(RETRY_AFTER);
                 }
             }
-            if is_due && self.member.leads() {
+            if env.now() >= next_cleaning && self.member.leads() {
+                next_cleaning = env.now().after(SCAN_EVERY);
                 for command in garbage::unneeded(&self.member.view(), self.member.time().confirmed_millis) {
                     // The next pass tries again.
                     drop(self.member.propose(command).await);

@@ -1,6 +1,6 @@
 //! [`Libvirt`] through libvirt's library. Its calls block, so they run on the runtime's blocking threads.
 
-use super::{HELD, Libvirt, Order, Scope, State, Versions, events, no_such_guest, unbound, unreachable};
+use super::{Libvirt, Order, Scope, State, Versions, events, no_such_guest, unbound, unreachable};
 use crate::needs::Machine;
 use crate::{Error, error};
 use futures::stream::BoxStream;
@@ -133,25 +133,20 @@ impl Libvirt for Arc<Connection> {
     }
 
     async fn order(&self, domain: &str, order: Order) -> Result<(), Error> {
-        let give = move |domain: &Domain, _: &str| {
-            let (kind, live) = (sys::VIR_DOMAIN_METADATA_ELEMENT.cast_signed(), sys::VIR_DOMAIN_AFFECT_LIVE);
-            match order {
-                Order::Start => domain.create().map(drop),
-                Order::Pause => domain.suspend().map(drop),
-                Order::Resume => domain.resume().map(drop),
-                Order::Destroy => domain.destroy(),
-                Order::Undefine => domain.undefine_flags(
-                    sys::VIR_DOMAIN_UNDEFINE_KEEP_NVRAM
-                        | sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE
-                        | sys::VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA
-                        | sys::VIR_DOMAIN_UNDEFINE_CHECKPOINTS_METADATA,
-                ),
-                Order::Delete => domain.undefine_flags(sys::VIR_DOMAIN_UNDEFINE_NVRAM),
-                Order::ShutDown => domain.shutdown().map(drop),
-                Order::Ping => domain.get_time(0).map(drop),
-                Order::Mark => domain.set_metadata(kind, Some("<held/>"), Some("xsan"), Some(HELD), live).map(drop),
-                Order::Unmark => domain.set_metadata(kind, None, None, Some(HELD), live).map(drop),
-            }
+        let give = move |domain: &Domain, _: &str| match order {
+            Order::Start => domain.create().map(drop),
+            Order::Resume => domain.resume().map(drop),
+            Order::Destroy => domain.destroy(),
+            Order::Undefine { keeps_tpm } => domain.undefine_flags(
+                sys::VIR_DOMAIN_UNDEFINE_KEEP_NVRAM
+                    | sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE
+                    | sys::VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA
+                    | sys::VIR_DOMAIN_UNDEFINE_CHECKPOINTS_METADATA
+                    | if keeps_tpm { sys::VIR_DOMAIN_UNDEFINE_KEEP_TPM } else { 0 },
+            ),
+            Order::Delete => domain.undefine_flags(sys::VIR_DOMAIN_UNDEFINE_NVRAM),
+            Order::ShutDown => domain.shutdown().map(drop),
+            Order::Ping => domain.get_time(0).map(drop),
         };
         on_domain(self, domain, "", give).await
     }

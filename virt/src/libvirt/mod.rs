@@ -19,9 +19,6 @@ use crate::{Error, error};
 use futures::stream::BoxStream;
 use xsan_types::ErrorKind::{NotFound, Unavailable};
 
-/// The namespace of the element that marks a held guest in its live definition. It ends with the guest's process.
-pub(crate) const HELD: &str = "urn:xsan:held";
-
 /// A connection to libvirt. `domain` is the name, ID or UUID of a guest.
 #[allow(async_fn_in_trait, reason = "only the futures that the daemon awaits must be `Send`")]
 pub trait Libvirt {
@@ -70,24 +67,21 @@ pub trait Libvirt {
 pub enum Order {
     /// `virsh start`
     Start,
-    /// `virsh suspend`
-    Pause,
     /// `virsh resume`
     Resume,
     /// `virsh destroy`
     Destroy,
-    /// `virsh undefine`, also of a guest that has saved memory, snapshots or checkpoints.
-    Undefine,
+    /// `virsh undefine`, also of a guest that has saved memory, snapshots or checkpoints. Its UEFI variables stay.
+    Undefine {
+        /// So does the state of its TPM. That needs libvirt 8.9.
+        keeps_tpm: bool,
+    },
     /// `virsh undefine --nvram`
     Delete,
     /// `virsh shutdown`
     ShutDown,
     /// `virsh domtime`, which needs the guest agent.
     Ping,
-    /// Marks the live definition as held.
-    Mark,
-    /// Removes that mark.
-    Unmark,
 }
 
 /// Where a change to a guest applies.

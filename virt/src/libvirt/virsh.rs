@@ -1,6 +1,6 @@
 //! [`Libvirt`] through `virsh`, for builds that do not link libvirt's library.
 
-use super::{HELD, Libvirt, Order, Scope, State, Versions, no_such_guest, unreachable};
+use super::{Libvirt, Order, Scope, State, Versions, no_such_guest, unreachable};
 use crate::needs::Machine;
 use crate::{Error, error};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -78,17 +78,16 @@ impl Libvirt for Virsh {
     async fn order(&self, domain: &str, order: Order) -> Result<(), Error> {
         let (command, options): (_, &[&str]) = match order {
             Order::Start => ("start", &[]),
-            Order::Pause => ("suspend", &[]),
             Order::Resume => ("resume", &[]),
             Order::Destroy => ("destroy", &[]),
-            Order::Undefine => {
-                ("undefine", &["--keep-nvram", "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"])
-            }
+            Order::Undefine { keeps_tpm } => (
+                "undefine",
+                &["--keep-tpm", "--keep-nvram", "--managed-save", "--snapshots-metadata", "--checkpoints-metadata"]
+                    [usize::from(!keeps_tpm)..],
+            ),
             Order::Delete => ("undefine", &["--nvram"]),
             Order::ShutDown => ("shutdown", &[]),
             Order::Ping => ("domtime", &[]),
-            Order::Mark => ("metadata", &["--live", "--uri", HELD, "--key", "xsan", "--set", "<held/>"]),
-            Order::Unmark => ("metadata", &["--live", "--uri", HELD, "--remove"]),
         };
         run(&[&[command, "--domain", domain], options].concat(), "").await.map(drop)
     }

@@ -29,7 +29,6 @@ case $1 in
   start) touch "$run/$name" ;;
   destroy) rm "$run/$name" ;;
   undefine) rm "$name.xml" ;;
-  metadata | suspend) ;;
   *) echo "error: unknown command '$1'" >&2; exit 1 ;;
 esac
 "#;

@@ -4,7 +4,7 @@ use super::arguments::name;
 use super::consent::confirm;
 use super::output::{self, Column, line, number, or_dash, text};
 use super::top::{self, Load};
-use super::{Failure, Output};
+use super::{Failure, Output, refused};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use xsan_api::client::Client;
@@ -12,6 +12,8 @@ use xsan_api::text::time_of;
 use xsan_api::{
     Coverage, CreateGuestPoint, FreezeMode, GuestInfo, GuestPoint, GuestQuery, GuestState, PointQuery, command,
 };
+use xsan_backup::Platform;
+use xsan_backup_client::{StoredGuest, install};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -26,6 +28,10 @@ pub enum GuestsCommand {
         #[arg(long, value_parser = name)]
         point: Option<String>,
     },
+    /// Define the guest of a failed host on this one, in order to start it by hand.
+    ///
+    /// It gets its present UEFI variables and TPM state, which the cluster has if its restarts are on.
+    Define(Named),
     /// Create a recovery point of a guest: snapshots of all its volumes, with its definition, UEFI variables and TPM state.
     ///
     /// The guest's file systems are frozen meanwhile, if it has the QEMU guest agent.
@@ -191,6 +197,41 @@ fn show(Shown { guest, points }: &Shown) {
     }
 }
 
+async fn define(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
+    let guest = client.show_guest(name).query(&REFRESH).await?;
+    if let Some(node) = guest.node.as_ref().filter(|_| !guest.is_unreachable) {
+        return Err(refused(
+            "exists",
+            format!("guest {name} is defined on {node}, which responds"),
+            "start it there, or migrate it",
+        ));
+    }
+    let stored = StoredGuest::from(client.guest_definition(&guest.id).await?);
+    if stored.platform != Platform::Libvirt {
+        return Err(refused(
+            "invalid",
+            format!("guest {name} belongs to Proxmox VE"),
+            "move its configuration to this host",
+        ));
+    }
+    if (guest.has_firmware || guest.has_tpm) && stored.files.is_empty() {
+        let message = format!("the cluster does not have the UEFI variables or the TPM state of guest {name}");
+        let (roll_back, print) = (command!("virt rollback {} POINT", name), command!("virt definition {}", name));
+        return Err(refused(
+            "not_found",
+            message,
+            &format!("run `{roll_back}`, or define it without them from `{print}`"),
+        ));
+    }
+    install(client, &stored).await?;
+    output::done(
+        output,
+        &xsan_api::Done {},
+        &format!("guest {} is defined here; start it with `virsh start`", guest.name),
+    );
+    Ok(())
+}
+
 pub(super) async fn run(client: &Client, command: GuestsCommand, output: Output) -> Result<(), Failure> {
     match command {
         GuestsCommand::Show(Named { guest }) => {
@@ -203,6 +244,7 @@ pub(super) async fn run(client: &Client, command: GuestsCommand, output: Output)
             found.files.clear();
             output::done(output, &found, found.definition.trim_end());
         }
+        GuestsCommand::Define(Named { guest }) => define(client, &guest, output).await?,
         GuestsCommand::Snapshot { which: Named { guest }, name, freeze } => {
             let point = client.create_guest_point(&guest, &CreateGuestPoint { name, freeze: freeze.into() }).await?;
             let (name, volumes) = (&point.name, point.volumes.join(", "));

@@ -19,11 +19,11 @@ use xsan_api::{
     command, op,
 };
 use xsan_cluster::backup_tasks::AllGuests;
-use xsan_cluster::guests::{Definition, GuestId, GuestRecord};
+use xsan_cluster::guests::{GuestId, GuestRecord};
 use xsan_cluster::points::{Point, PointKey, is_state_volume};
 use xsan_cluster::{ClusterError, refused};
 use xsan_control::backups::subjects::Subject;
-use xsan_scheduler::Author;
+use xsan_scheduler::{Author, State};
 use xsan_types::{ErrorKind, VolumeId};
 
 /// A list waits this long for the hosts. The guests of slower ones are shown as they were last read.
@@ -150,10 +150,9 @@ async fn definition(
         |text: String| refused(ErrorKind::NotFound, text, format!("see `{}`", command!("virt show {}", name)));
     let Some(point) = query.point else {
         let (id, record) = guest;
-        let definition = Definition::of(&view, id)
+        let state = State::recorded(&view, id)
             .ok_or_else(|| missing(format!("the definition of guest {name} is not stored")))?;
-        let (hypervisor, disks) = (record.hypervisor().to_owned(), record.parts.disks);
-        return Ok(Json(GuestDefinition { hypervisor, name: record.name, definition, disks, files: Vec::new() }));
+        return Ok(Json(state.shown(record.parts.disks)));
     };
     let point = usable_point(&view, &guest, &point)?;
     let volume = point.state_volume(&view).filter(|_| point.has_definition);

@@ -1,7 +1,7 @@
 //! Chooses the hosts on which guests are restarted (docs/design/restarts.md#placement-and-order).
 
 use raft_meta::detector::Reason;
-use raft_meta::{MetaState, NodeState};
+use raft_meta::{ClientId, MetaState, NodeState};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::names;
 use xsan_cluster::guests::{GuestId, GuestRecord};
@@ -51,7 +51,11 @@ pub fn immobility(view: &MetaState, guest: &GuestRecord) -> Option<String> {
         guest.parts.disks.iter().find(|(_, name)| view.volume_named(name).is_some_and(|it| view.is_shared(it.id)));
     let of_proxmox = guest.is_proxmox.then(|| "Proxmox VE restarts its guests with its own HA".to_owned());
     let of_shared = || shared.map(|(_, name)| format!("its volume {name} is shared, and cannot be fenced"));
-    of_proxmox.or_else(|| guest.parts.omissions.first().cloned()).or_else(of_shared)
+    let mut clients = guest.parts.volumes(view).flat_map(|volume| view.clients_of(volume));
+    let has_certificate = clients.any(|it| !it.is_reader() && it.identity().starts_with(ClientId::CERTIFICATE_PREFIX));
+    let of_certificate =
+        has_certificate.then(|| "its disks use a client certificate, whose fence only an operator can lift".to_owned());
+    of_proxmox.or_else(|| guest.parts.omissions.first().cloned()).or_else(of_shared).or(of_certificate)
 }
 
 /// Why a guest must not start on its volumes now.
@@ -166,8 +170,11 @@ impl<'a> Scene<'a> {
         let is_known = self.jury.nodes.iter().all(|node| !is_left(*node) || self.standings.contains_key(node));
         let place = |(_, id, guest): (u16, GuestId, &'_ GuestRecord)| {
             let obstacle = immobility(self.view, guest).or_else(|| guest.restart.guard.clone()?.err());
+            let former = guest.restart.former.iter().find(|node| is_left(**node) && self.standings.contains_key(node));
+            let of_former = former
+                .map(|node| format!("{} has not ended its old copy; check libvirt there", node_name(self.view, *node)));
             let of_jury = || (is_known && !is_decided).then(|| "the other nodes would be no majority".to_owned());
-            let placed = match obstacle.or_else(|| unfit_volume(self.view, guest)).or_else(of_jury) {
+            let placed = match obstacle.or_else(|| unfit_volume(self.view, guest)).or_else(of_jury).or(of_former) {
                 None if guest.restart.is_guarded() && is_known => self.choose(guest, &mut spare),
                 obstacle => Err(obstacle),
             };

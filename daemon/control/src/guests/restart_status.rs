@@ -68,7 +68,8 @@ fn problem(guest: &GuestRecord, info: &RestartInfo, now_millis: u64) -> Option<P
         RestartState::Waiting => failed(
             format!("guest {name} is down, and its start waits: {reason}"),
             format!(
-                "it is started once nothing prevents that, and you can start it by hand (docs/recover/host.md); `{}` keeps it off",
+                "it is started once nothing prevents that, and you can start it by hand after `{}` (docs/recover/host.md); `{}` keeps it off",
+                command!("virt define {}", name),
                 command!("virt ha disable {}", name)
             ),
         ),

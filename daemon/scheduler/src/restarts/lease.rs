@@ -2,7 +2,6 @@
 
 use crate::runner::Power;
 use crate::scheduler::Scheduler;
-use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use raft_meta::MetaState;
 use serde::{Deserialize, Serialize};
@@ -14,14 +13,12 @@ use xsan_cluster::guests::{GuestId, GuestRecord};
 use xsan_cluster::restarts::Jury;
 use xsan_env::{Env, Moment};
 use xsan_types::{ErrorKind, NodeId};
-use xsan_virt::power::Action;
 
 /// The interval of renewals, and how long one may take.
 pub const RENEW_EVERY: Duration = Duration::from_secs(2);
 const TERM: Duration = Duration::from_secs(12);
 /// The rest after [`TERM`] is for noticing the expiry, and for pausing the guests.
 const SILENT_AFTER: Duration = Duration::from_secs(20);
-const ACTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// A deputy that has not asked for so long may have acted, or has ended.
 const DEPUTY_ASKS_WITHIN: Duration = Duration::from_secs(8);
 
@@ -50,29 +47,10 @@ pub async fn renew<F: Future<Output = bool>>(
     jury.renews(&answered).then(|| began.after(TERM))
 }
 
-/// Applies an action to the selected guests that have a process, and returns whether it has succeeded for all.
-pub async fn act_on(
-    env: &Env,
-    power: &dyn Power,
-    action: Action,
-    is_selected: impl Fn(GuestId) -> bool + Sync,
-) -> bool {
-    let acting = async {
-        let active = power.active().await?;
-        let selected = Vec::from_iter(
-            active.iter().filter(|uuid| is_selected(GuestId::of(uuid))).map(|uuid| power.act(uuid, action)),
-        );
-        join_all(selected).await.into_iter().collect::<Result<(), ApiError>>()
-    };
-    let done = env.timeout(ACTION_TIMEOUT, acting).await.unwrap_or_else(|| Err(crate::guests::no_response()));
-    done.inspect_err(|error| {
-        tracing::warn!(
-            ?action,
-            error = error.message,
-            "libvirt has not confirmed that all guests are paused or resumed"
-        )
-    })
-    .is_ok()
+/// Pauses or resumes the selected guests, and returns whether that has succeeded for all.
+async fn hold(power: &dyn Power, is_held: bool, is_selected: impl Fn(GuestId) -> bool + Sync) -> bool {
+    let done = power.hold(is_held, &|uuid| is_selected(GuestId::of(uuid))).await;
+    done.inspect_err(|error| tracing::warn!(error = error.message, "not all guests were paused or resumed")).is_ok()
 }
 
 /// The guests that another host may start if this one is silent.
@@ -147,13 +125,10 @@ impl Scheduler {
             }
             if !has_lease {
                 let guests = restartable(&view);
-                if !guests.is_empty() {
-                    act_on(env, power, Action::Hold, |id| guests.contains(&id)).await;
-                }
+                hold(power, true, |id| guests.contains(&id)).await;
             } else if must_release {
                 let is_own = |id| GuestRecord::of(&view, id).is_none_or(|guest| !guest.restart.former.contains(&here));
-                let has_hypervisor = self.runner()?.hypervisor().stamp().await.is_some();
-                let has_released = !has_hypervisor || act_on(env, power, Action::Release, is_own).await;
+                let has_released = hold(power, false, is_own).await;
                 self.restarts.lease.lock().has_released = has_released;
             }
             env.sleep(began.after(RENEW_EVERY).since(env.now())).await;
@@ -210,7 +185,7 @@ pub async fn deputize<O: Future<Output = Option<GuardOrders>>, A: Future<Output 
                     .unwrap_or(expiry);
             }
             if env.now() >= expiry {
-                act_on(env, power, Action::Hold, |id| known.guests.contains(&id.0)).await;
+                hold(power, true, |id| known.guests.contains(&id.0)).await;
             }
         }
         env.sleep(began.after(RENEW_EVERY).since(env.now())).await;

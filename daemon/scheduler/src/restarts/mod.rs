@@ -12,6 +12,8 @@ pub mod lease;
 mod readiness;
 mod successor;
 
+pub(crate) use readiness::stored_files;
+
 use crate::restart_state::{Lease, Veto};
 use crate::scheduler::Scheduler;
 use futures::FutureExt;

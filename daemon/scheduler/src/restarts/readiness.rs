@@ -41,7 +41,8 @@ pub(super) fn encode_files(files: &[GuestFile]) -> Files {
     Files(postcard::to_vec(files).unwrap_or_default())
 }
 
-pub(super) fn stored_files(view: &MetaState, id: GuestId) -> Option<Vec<GuestFile>> {
+/// The UEFI variables and the TPM state that the metadata has of a guest.
+pub(crate) fn stored_files(view: &MetaState, id: GuestId) -> Option<Vec<GuestFile>> {
     postcard::from_bytes(&Files::of(view, id)?.0).ok()
 }
 
@@ -72,7 +73,7 @@ impl Scheduler {
         stored.await
     }
 
-    async fn read_files(&self, id: GuestId, guest: &GuestRecord) -> Result<Result<Files, String>, ApiError> {
+    pub(super) async fn read_files(&self, id: GuestId, guest: &GuestRecord) -> Result<Result<Files, String>, ApiError> {
         if !guest.parts.has_firmware && !guest.parts.has_tpm {
             return Ok(Ok(encode_files(&[])));
         }

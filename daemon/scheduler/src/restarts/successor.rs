@@ -15,7 +15,7 @@ use xsan_cluster::ClusterError;
 use xsan_cluster::backup_tasks::message;
 use xsan_cluster::guests::{Definition, GuestId, GuestRecord};
 use xsan_cluster::maps::node_name;
-use xsan_cluster::restarts::Outcome;
+use xsan_cluster::restarts::{Due, Outcome};
 use xsan_control::guests::placement::unfit_volume;
 use xsan_control::guests::records::gone;
 use xsan_control::guests::restarts::concluded;
@@ -27,6 +27,7 @@ const READY_WITHIN: Duration = Duration::from_secs(30);
 const STARTS_WITHIN: Duration = Duration::from_secs(120);
 /// A fence that came later could hit the guest's next process.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(10);
+const FRESH_MILLIS: u64 = 60_000;
 
 fn obstacle(text: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::Unavailable, text, "")
@@ -64,7 +65,10 @@ impl Scheduler {
             *waits_for = format!("{} responds, and has not ended its copy", node_name(&view, *host));
             self.member.env.sleep(LOOK_EVERY / 4).await;
         };
-        if let Some(veto) = self.restarts.veto.get().filter(|_| !guest.restart.is_imported()) {
+        // The peer of a failover that has just happened would only delay it.
+        let is_fresh =
+            |due: Due| due.is_imported && self.member.time().millis.abs_diff(due.since_millis) < FRESH_MILLIS;
+        if let Some(veto) = self.restarts.veto.get().filter(|_| !guest.restart.due.is_some_and(is_fresh)) {
             veto(guest.parts.volumes(&view).collect()).await.map_or(Ok(()), |why| Err(obstacle(why)))?;
         }
         "its volumes cannot be opened; see `xsan health`".clone_into(waits_for);
@@ -77,7 +81,9 @@ impl Scheduler {
 
     async fn define_and_start(&self, id: GuestId, began: u64, uuid: &str) -> Result<(), ClusterError> {
         let ((view, guest), power) = (self.confirmed(id, began).await?, self.runner()?.power());
-        if guest.node != self.here() || guest.state == GuestState::Undefined || guest.restart.is_imported() {
+        let is_own = guest.node == self.here() && guest.state != GuestState::Undefined && !guest.restart.is_imported();
+        // A host that was reinstalled may have the definition, but not the files.
+        if !is_own || self.read_files(id, &guest).await?.is_err() {
             let stored = Definition::of(&view, id).zip(stored_files(&view, id));
             let (definition, files) = stored.ok_or_else(|| obstacle("its definition or its files are not stored"))?;
             let (name, disks) = (guest.name, guest.parts.disks);
@@ -89,17 +95,33 @@ impl Scheduler {
         Ok(())
     }
 
+    /// Waits while the guest is paused here, as it is during a start and at the destination of a migration. `stuck` is the outcome
+    /// if this does not return.
+    async fn runs_here(&self, name: &str, uuid: &String, stuck: &mut Outcome) -> Result<bool, ClusterError> {
+        while self.runner()?.power().active().await?.contains(uuid) {
+            *stuck = Outcome::Failed("it has a process there that stays paused".into());
+            if self.describe_on(self.here(), name, Detail::Any).await.is_ok_and(|it| it.is_active && !it.is_paused) {
+                return Ok(true);
+            }
+            self.member.env.sleep(LOOK_EVERY).await;
+        }
+        Ok(false)
+    }
+
     async fn outcome(&self, id: GuestId, began: u64) -> Result<Outcome, ClusterError> {
         let (env, (view, guest)) = (&self.member.env, self.confirmed(id, began).await?);
         let uuid = identity_of(Platform::Libvirt, &guest.name, &Definition::of(&view, id).unwrap_or_default());
-        let active = env.timeout(READY_WITHIN, self.runner()?.power().active()).await;
-        // An earlier process of this daemon has started it, or libvirt.
-        if active.is_some_and(|active| active.is_ok_and(|active| active.contains(&uuid))) {
-            return Ok(Outcome::Started);
+        let (mut stuck, cause) =
+            (Outcome::Postponed(no_response().message), |error: ClusterError| message(&ApiError::from(error).message));
+        match env.timeout(READY_WITHIN, Box::pin(self.runs_here(&guest.name, &uuid, &mut stuck))).await {
+            None => return Ok(stuck),
+            Some(Err(error)) => return Ok(Outcome::Postponed(cause(error))),
+            // An earlier process of this daemon has started it, or libvirt.
+            Some(Ok(true)) => return Ok(Outcome::Started),
+            Some(Ok(false)) => {}
         }
         let (mut waits_for, renew) = (String::new(), || async { self.confirmed(id, began).await.is_ok() });
         let taking = while_renewed(env, env.now(), CONFIRMED_WITHIN, renew, self.take_over(id, began, &mut waits_for));
-        let cause = |error: ClusterError| message(&ApiError::from(error).message);
         if let Err(cause) =
             env.timeout(READY_WITHIN, Box::pin(taking)).await.map(|it| it.map_err(cause)).unwrap_or(Err(waits_for))
         {

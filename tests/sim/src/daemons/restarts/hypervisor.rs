@@ -212,10 +212,6 @@ impl Power for Server {
     fn act<'a>(&'a self, uuid: &'a str, action: Action) -> Pending<'a, ()> {
         let (guest, key) = (number(uuid), (self.host, number(uuid)));
         Box::pin(async move {
-            let copy = self.with(|state| state.copies.get(&key).copied()).unwrap_or_default();
-            if [(Action::Hold, true), (Action::Release, false)].contains(&(action, copy.is_held)) {
-                return Ok(());
-            }
             self.fleet().executor.note(|| format!("n{} is asked for {action:?} of guest {guest}", self.host));
             self.step().await;
             if action == Action::Start {
@@ -225,12 +221,30 @@ impl Power for Server {
             }
             self.with(|state| {
                 match (state.copies.get_mut(&key), action) {
-                    (Some(copy), Action::Hold | Action::Release) => copy.is_held = action == Action::Hold,
                     (Some(copy), Action::Destroy) => copy.process = None,
                     _ => drop(state.copies.remove(&key)),
                 }
                 state.check(guest);
             });
+            Ok(())
+        })
+    }
+
+    fn hold<'a>(&'a self, is_held: bool, is_selected: &'a (dyn Fn(&str) -> bool + Sync)) -> Pending<'a, ()> {
+        let changes = move |(guest, copy): &(usize, Copy)| {
+            copy.process.is_some() && copy.is_held != is_held && is_selected(&uuid(*guest))
+        };
+        Box::pin(async move {
+            if self.own().iter().any(changes) {
+                self.step().await;
+            }
+            for (guest, _) in self.own().into_iter().filter(changes) {
+                self.fleet().executor.note(|| format!("n{} holds guest {guest}: {is_held}", self.host));
+                self.with(|state| {
+                    state.copies.entry((self.host, guest)).and_modify(|copy| copy.is_held = is_held);
+                    state.check(guest);
+                });
+            }
             Ok(())
         })
     }
@@ -296,7 +310,6 @@ impl Hypervisor for Server {
                 name,
                 volumes: vec![volume],
                 is_active: copy.process.is_some(),
-                is_paused: copy.process.is_some() && copy.is_held,
                 files: with_files.then_some(file).into_iter().collect(),
                 ..Guest::default()
             })
