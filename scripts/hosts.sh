@@ -7,7 +7,7 @@ namespace=() daemon=()
 prepare_hosts() {
   ((EUID == 0)) || die "this test needs root"
   [[ $(uname -m) == x86_64 ]] || die "this test needs x86-64"
-  ensure_packages libvirtd:libvirt-daemon /usr/share/doc/libvirt-daemon-driver-qemu:libvirt-daemon-driver-qemu virsh:libvirt-clients jq:jq ip:iproute2 pkill:procps
+  ensure_packages libvirtd:libvirt-daemon /usr/share/doc/libvirt-daemon-driver-qemu:libvirt-daemon-driver-qemu virsh:libvirt-clients jq:jq ip:iproute2 pkill:procps swtpm_setup:swtpm-tools
   build_xsan release
   run=$(mktemp -d "${TMPDIR:-/var/tmp}/xsan-$1.XXXXXX")
   trap 'rm -rf --one-file-system "$run"' EXIT
@@ -96,7 +96,8 @@ boot_host() {
 # start_libvirt HOST [SETTING...]: the settings are further lines of qemu.conf.
 start_libvirt() {
   printf '%s\n' 'user = "libvirt-qemu"' 'group = "libvirt-qemu"' 'namespaces = []' 'cgroup_controllers = []' 'security_driver = "none"' \
-    'stdio_handler = "file"' "${@:2}" | on "$1" tee /etc/libvirt/qemu.conf >/dev/null
+    'stdio_handler = "file"' 'swtpm_user = "root"' 'swtpm_group = "root"' "${@:2}" | on "$1" tee /etc/libvirt/qemu.conf >/dev/null
+  must on "$1" mkdir -p /var/lib/swtpm-localca
   on "$1" libvirtd >"$run/h$1/libvirtd.log" 2>&1 &
   eventually on "$1" virsh list
 }

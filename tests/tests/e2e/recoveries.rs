@@ -234,6 +234,7 @@ fn a_forced_failover_takes_only_the_groups_of_the_site_that_is_lost() {
     until(&west, "replication show mail", |it| !it["age_seconds"].is_null());
     assert!(west.run("replication failover --force --yes").stderr.contains("all other sites respond"));
     east.cluster.kill();
+    until(&west, "replication failover --force --dry-run", Value::is_object);
     let taken = json!({ "db": "started", "web": "started", "old": "done" });
     assert_eq!(stages(&west, "replication failover --force --yes"), (taken, 0));
 }
