@@ -236,7 +236,8 @@ impl Guarded {
         let second = if kind > 3 { self.second_fault(&machine).await } else { None };
         if kind == 2 {
             assert!(self.until(RESTARTED_WITHIN, |this| this.changes()[0] > before[0]).await, "no guest is restarted");
-            self.story.note(|| format!("the first restart took {:.1?}", env.now().since(began)));
+            let took = env.now().since(began);
+            self.story.note(|| format!("the first restart took {took:.1?}"));
         }
         // The host often returns in the middle of the restart.
         let outage = if kind >= 3 { Duration::from_millis(self.story.dice.between(1, 30_000)) } else { OUTAGE };
