@@ -20,8 +20,8 @@ const TAIL_BYTES: usize = 4096;
 /// Before it is tried again to remove what a bucket has of a deleted volume; doubles with each failure.
 const FORGET_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const FORGET_AGAIN_AFTER_MAX: Duration = Duration::from_secs(3600);
-/// A guest repeats a read that has failed, so nobody waits for one that is older.
-pub const FAILED_READ_COUNTS_FOR: Duration = Duration::from_mins(5);
+/// A guest repeats a failed read every second, so nobody waits for one that is older.
+const FAILED_READ_COUNTS_FOR: Duration = Duration::from_secs(5);
 /// The shortest and the longest time without a failed write before the bucket is probed.
 const PROBE_AFTER: (Duration, Duration) = (Duration::from_secs(30), Duration::from_mins(30));
 

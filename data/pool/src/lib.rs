@@ -48,7 +48,7 @@ mod task;
 mod view;
 mod volume_store;
 
-pub use bucket::{Answer, Bucket, FAILED_READ_COUNTS_FOR, Troubles};
+pub use bucket::{Answer, Bucket, Troubles};
 pub use config::{News, PoolConfig, WorkLimits};
 pub use error::PoolError;
 pub use helper::{Helper, Order};

@@ -14,6 +14,7 @@ use missing::Missing;
 pub use names::probe_prefix;
 pub use pieces::PIECE_BYTES;
 use pieces::Pieces;
+pub use reads::REPORTED_AFTER;
 use reads::Reads;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::mem::DropGuard;
 use std::time::Duration;
 use xsan_env::{Env, Moment, Mutex};
-use xsan_pool::FAILED_READ_COUNTS_FOR;
 
 /// Waiting reads are reported after this time without any response.
-const REPORTED_AFTER: Duration = Duration::from_secs(10);
+pub const REPORTED_AFTER: Duration = Duration::from_secs(10);
+/// A guest repeats a read that has failed or timed out, so nobody waits for one that is older.
+const FAILED_READ_COUNTS_FOR: Duration = Duration::from_mins(5);
 
 #[derive(Default)]
 pub(crate) struct Reads(Mutex<State>);

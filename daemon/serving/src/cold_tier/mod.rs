@@ -188,8 +188,9 @@ impl ColdTiers {
         let report = |(id, Applied { setting, bucket, .. }): (&PoolId, &Applied)| {
             let troubles = pools.get(id)?.bucket_troubles();
             let trouble = |(since, reason)| Trouble { seconds: now.since(since).as_secs(), reason };
-            // The pool sees only the reads that have ended, and takes a cached one for a success.
-            let reads = bucket.read_trouble().or(troubles.reads);
+            // Only the pool knows of missing objects. A clone or a former owner misses one once, and then finds where it has moved.
+            let missing = troubles.reads.filter(|(since, _)| now.since(*since) >= xsan_tier::REPORTED_AFTER);
+            let reads = bucket.read_trouble().or(missing);
             let (reads_fail, writes_fail) = (reads.map(trouble), troubles.writes.map(trouble));
             let cold_after_seconds = Some(setting.cold_after_seconds);
             Some((*id, TierReport { cold_after_seconds, requests: bucket.requests(), reads_fail, writes_fail }))
