@@ -8,7 +8,8 @@ prepare_hosts() {
   ((EUID == 0)) || die "this test needs root"
   [[ $(uname -m) == x86_64 ]] || die "this test needs x86-64"
   ensure_packages libvirtd:libvirt-daemon /usr/share/doc/libvirt-daemon-driver-qemu:libvirt-daemon-driver-qemu virsh:libvirt-clients jq:jq ip:iproute2 pkill:procps swtpm_setup:swtpm-tools
-  build_xsan release
+  ensure_packages pkg-config:pkg-config /usr/include/libvirt/libvirt.h:libvirt-dev
+  build_xsan release --features libvirt
   run=$(mktemp -d "${TMPDIR:-/var/tmp}/xsan-$1.XXXXXX")
   trap 'rm -rf --one-file-system "$run"' EXIT
   chmod 755 "$run"

@@ -15,7 +15,7 @@ case "$1 $2" in
   list*) for file in *.xml; do [ -e "$file" ] && echo "${file%.xml}"; done; exit 0 ;;
   define*) cat "$3" >.defined && exec mv .defined "$(sed -n 's/^<name>\([^<]*\)<.*/\1/p' .defined).xml"; exit ;;
   nodeinfo*) exec echo 'Memory size: 67108864 KiB' ;;
-  net-list*) exec echo xsan-drill ;;
+  net-list*) exec printf 'lan\nxsan-drill\n' ;;
   domcapabilities* | net-create*) exit 0 ;;
 esac
 file=$(grep -sl "<uuid>$3<" ./*.xml)

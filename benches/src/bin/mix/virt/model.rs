@@ -49,7 +49,7 @@ impl Domain {
         let tpm = self.tpm.as_ref().map_or_default(|_| "<tpm><backend type='emulator'/></tpm>");
         format!(
             "<domain>\n<name>{name}</name><uuid>{uuid}</uuid><memory>{memory}</memory><os>{os}</os>\n\
-             <devices>\n{disks}<interface type='user'>{mac}</interface>{tpm}<graphics type='vnc' passwd='word'/>\
+             <devices>\n{disks}<interface type='network'><source network='lan'/>{mac}</interface>{tpm}<graphics type='vnc' passwd='word'/>\
              </devices></domain>"
         )
     }
