@@ -315,6 +315,7 @@ fn turning_restarts_on_says_which_guests_cannot_move() {
     assert!(
         site.run("health").has_problem("HA_BLOCKED", "n1", &["local", "web"]) && site.run("virt ha status").code == 3
     );
+    assert!(site.run("virt define web").stderr.contains("is defined on n1, which responds"));
     assert_eq!(site.run("what-if --lose n1").json()["guests"].as_array().map(Vec::len), Some(2));
 
     assert!(site.ok("virt ha disable --label purpose=test")[0]["restart"].is_null());
