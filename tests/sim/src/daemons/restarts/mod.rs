@@ -108,12 +108,18 @@ impl Guarded {
     async fn settle(&mut self) {
         let (fleet, guests) = (&self.story.fleet, self.story.fleet.hosts().len());
         self.story.all_is_whole("before guests settle").await;
-        // It also gives the guests all their attempts again.
-        fleet.request("POST /v1/restart-rules", json!({ "all_guests": true, "enabled": true })).await;
+        let enable = || fleet.request("POST /v1/restart-rules", json!({ "all_guests": true, "enabled": true }));
+        enable().await;
         let written = Vec::from_iter((0..guests).map(|guest| server(fleet, 0).flushed(guest)));
         let is_settled = || async {
             fleet.env.sleep(NOTICED_WITHIN / 2).await;
             let (status, copies) = (fleet.status().await, fleet.servers.0.lock().copies.clone());
+            // A guest whose hosts have failed five times in a row needs the operator.
+            let mut failed =
+                status.guests.iter().flat_map(|it| &it.restart).filter(|it| it.state == RestartState::Failed);
+            if failed.any(|it| it.attempts.last().is_some_and(|last| last.succeeded == Some(true))) {
+                enable().await;
+            }
             let is_right = |guest: usize| {
                 let (is_off, shown) = (self.off == Some(guest), status.guests.iter().find(|it| it.name == name(guest)));
                 let processes =
