@@ -172,7 +172,7 @@ fn one_command_takes_over_a_lost_site_and_two_return_its_guests() {
 #[test]
 fn a_guest_that_cannot_move_stops_no_other_and_a_repeated_command_completes_it() {
     let [east, west] = sites();
-    define(&east, "evil", "<serial type='file'><source path='/etc/cron.d/a'/></serial>", true);
+    define(&east, "evil", "<serial type='file'><source path='/etc/cron.d/a'/></serial>", false);
     until(&east, "virt show evil", |it| it["protection"] == "protected");
     east.write("web.hangs", "");
     let handed = json!({ "db": "done", "evil": "done", "old": "done", "web": "failed" });

@@ -13,11 +13,11 @@ use xsan_api::{
     command,
 };
 use xsan_cluster::ClusterError;
-use xsan_cluster::guests::GuestRecord;
+use xsan_cluster::guests::{Definition, GuestRecord};
 use xsan_cluster::maps::node_name;
 use xsan_replication::takeover::{self, Takeover};
 use xsan_replication::{groups as group, status};
-use xsan_scheduler::Action;
+use xsan_scheduler::{Action, StoredGuest, admit};
 
 /// A guest that is still booting ignores the request to shut down.
 const ASK_EVERY_SECONDS: u32 = 15;
@@ -89,12 +89,14 @@ pub(super) async fn plan(
             _ if group.age_seconds.is_none() && !has_taken_over => {
                 Some(format!("site {peer} has no recovery point of it yet"))
             }
-            _ => guest.filter(|_| runs).and_then(|(_, it)| match it.parts.omissions.first() {
-                _ if it.is_proxmox => Some("shut its guest down in Proxmox VE first".to_owned()),
-                Some(why) if !has_taken_over => {
-                    Some(format!("site {peer} could not start its guest, because {why}; shut that down first"))
+            _ => guest.filter(|_| runs).and_then(|(id, it)| {
+                if it.is_proxmox {
+                    return Some("shut its guest down in Proxmox VE first".to_owned());
                 }
-                _ => None,
+                let (name, disks, definition) = (it.name, it.parts.disks, Definition::of(&view, id)?);
+                let stored = StoredGuest { name, definition, disks, ..StoredGuest::default() };
+                let why = ApiError::from(admit(stored, &|_| None, None).err().filter(|_| !has_taken_over)?).message;
+                Some(format!("site {peer} would not start its guest: {why}; to move it anyway, shut it down first"))
             }),
         };
         (
